@@ -20,18 +20,21 @@ const OWNER: &str = "file-owner";
 const GROUP: &str = "file-group";
 const MTIME: &str = "file-mtime";
 const ATIME: &str = "file-atime";
-/// Metadata name of the program that wrote the object.
+/// The name of the object metadata entry that says which program wrote the object.
 pub const AGENT: &str = "user-agent";
 const AGENT_EBB: &str = "ebbtide";
-/// Metadata name of the [`EbbTag`].
+/// The name of the object metadata entry that holds the [`EbbTag`].
 pub const EBB: &str = "ebb";
-/// Metadata name of the mark of a file with several names (docs/change/PROTOCOL.md, R58).
+/// The name of the object metadata entry that marks the objects of a hard-linked file as one file
+/// (docs/change/PROTOCOL.md, R58).
 pub const EBB_LINK: &str = "ebb-link";
-/// Metadata name of the extended attributes, all in one text (docs/use/SEMANTICS.md).
+/// The name of the object metadata entry that holds all extended attributes as one text
+/// (docs/use/SEMANTICS.md).
 pub const XATTRS: &str = "ebb-xattrs";
 
-/// The names of our user metadata, in the order in which they are dropped if not all fit. The tag
-/// is dropped last: without it, a lost reply can end in a conflict with our own object.
+/// The names of the object metadata entries that Ebbtide writes, in the order in which they are
+/// dropped if they don't all fit. The [`EbbTag`] is dropped last: without the tag, a lost reply can
+/// make Ebbtide take its own object for another writer's.
 pub const OURS: [&str; 10] =
     [EBB_CRC, AGENT, ATIME, EBB_LINK, XATTRS, MTIME, GROUP, OWNER, PERMISSIONS, EBB];
 
@@ -53,15 +56,15 @@ pub enum FileKind {
     File,
     /// A `dir/` marker: an empty object whose key ends in `/`.
     Directory,
-    /// The body is the target path.
+    /// A symbolic link. The object's content is the target path.
     Symlink,
     /// A named pipe.
     Fifo,
     /// A Unix domain socket.
     Socket,
-    /// The body is the device's number, "MAJOR:MINOR".
+    /// A character device. The object's content is the device number, "MAJOR:MINOR".
     CharDevice,
-    /// As for `CharDevice`.
+    /// A block device. The object's content is the device number, "MAJOR:MINOR".
     BlockDevice,
 }
 
@@ -78,7 +81,8 @@ impl FileKind {
         }
     }
 
-    /// The type for an object whose key does not end in `/`.
+    /// Returns the file type in the type bits of `mode`, for an object that is not a directory
+    /// marker.
     fn of_type_bits(mode: u32) -> Self {
         let others = [Self::Symlink, Self::Fifo, Self::Socket, Self::CharDevice, Self::BlockDevice];
         let named = others.into_iter().find(|kind| kind.type_bits() == mode & S_IFMT);
@@ -122,8 +126,8 @@ pub struct Attributes {
 }
 
 impl Attributes {
-    /// The attributes for an object without any. `key` decides between file and directory;
-    /// `modified` is the object's own time.
+    /// Returns the attributes for an object whose metadata has none. A `key` that ends in `/` gives
+    /// a directory. `modified` is the object's Last-Modified time.
     pub fn default_for(key: &str, modified: Timestamp) -> Self {
         let (kind, permissions) =
             if key.ends_with('/') { (FileKind::Directory, 0o755) } else { (FileKind::File, 0o644) };
@@ -138,7 +142,8 @@ impl Attributes {
     /// Reads the attributes in the metadata. Missing values come from `fallback`.
     pub fn from_metadata(key: &str, metadata: &Metadata, fallback: &Attributes) -> Self {
         let mut found = Self {
-            // A key that ends in `/` is a directory whatever its metadata says, and no other is.
+            // Only the key decides whether the object is a directory, whatever the metadata says: a
+            // directory's key ends in `/`.
             kind: if key.ends_with('/') { FileKind::Directory } else { FileKind::File },
             ..fallback.clone()
         };
@@ -191,7 +196,7 @@ fn parse_id(text: &str) -> Option<u32> {
     text.trim().parse().ok().filter(|id| *id != u32::MAX)
 }
 
-/// Octal, with or without type bits ("0100644", "0644", "100644", "0o644").
+/// Parses an octal file mode, with or without type bits ("0100644", "0644", "100644", "0o644").
 fn parse_mode(text: &str) -> Option<u32> {
     let text = text.trim();
     let digits = text.strip_prefix("0o").unwrap_or(text);
@@ -199,7 +204,8 @@ fn parse_mode(text: &str) -> Option<u32> {
     (mode <= S_IFMT | PERMISSION_BITS).then_some(mode)
 }
 
-/// "…ns", or the formats of other tools: "…ms", and plain seconds with an optional fraction.
+/// Parses a timestamp in Ebbtide's format "…ns", or in the formats of other tools: "…ms", and plain
+/// seconds with an optional fraction.
 fn parse_time(text: &str) -> Option<Timestamp> {
     let text = text.trim();
     let nanos = if let Some(nanos) = text.strip_suffix("ns") {
@@ -219,8 +225,9 @@ fn parse_time(text: &str) -> Option<Timestamp> {
     i64::try_from(nanos).ok().map(Timestamp)
 }
 
-/// Marks an object as ours and names the attempt that wrote it (docs/change/PROTOCOL.md, section 8). If a
-/// HEAD after a lost reply returns a nonce that was logged, that attempt succeeded.
+/// Marks an object as written by Ebbtide, and identifies the attempt that wrote the object
+/// (docs/change/PROTOCOL.md, section 8). If a HEAD after a lost reply returns the nonce of a logged
+/// attempt, that attempt succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct EbbTag {
     pub cluster: u128,
@@ -230,10 +237,11 @@ pub struct EbbTag {
 }
 
 impl EbbTag {
-    /// Version of the text format.
+    /// Version of the tag's text format.
     const VERSION: &'static str = "1";
 
-    /// The tag of an object. `None` if it is missing or damaged: then the object counts as foreign.
+    /// Reads the tag from an object's metadata. `None` if the tag is missing or damaged: the object
+    /// then counts as another program's.
     pub fn from_metadata(metadata: &Metadata) -> Option<Self> {
         Self::parse(metadata.get(EBB)?)
     }
@@ -262,7 +270,7 @@ impl EbbTag {
 }
 
 impl fmt::Display for EbbTag {
-    /// `1.CLUSTER.INODE.GENERATION.NONCE`, all in hexadecimal.
+    /// Formats the tag as `1.CLUSTER.INODE.GENERATION.NONCE`, all in hexadecimal.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,

@@ -1,4 +1,5 @@
-//! CRC-32Cs of an object's units in its metadata, to check any range of it (I10).
+//! The CRC-32C of each 256 KiB of an object, stored in the object's metadata so that a read of any
+//! range can be verified (I10).
 //!
 //! S3's own checksums cover whole objects or parts, but data nodes fetch ranges. So an object from
 //! a single PUT has the checksum of each 256 KiB in `x-amz-meta-ebb-crc`, which comes with every
@@ -17,12 +18,12 @@ use crate::types::{Etag, METADATA_BYTES_MAX, Metadata, metadata_bytes};
 
 /// Bytes of a *unit*, the range that one checksum covers. An object's last unit may be shorter.
 pub const UNIT_BYTES: u64 = 256 << 10;
-/// Metadata name of an object's checksums.
+/// The name of the object metadata entry that holds the object's checksums.
 pub const EBB_CRC: &str = "ebb-crc";
-/// Version of the text format.
+/// Version of the text format of an object's checksums.
 const VERSION: &str = "1";
 
-/// Checksums of one object.
+/// The MD5 of a whole object, and the CRC-32C of each 256 KiB.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checksums {
     md5: [u8; 16],
@@ -68,7 +69,7 @@ impl Checksums {
         }
     }
 
-    /// The checksum of each unit.
+    /// Returns the CRC-32C of each 256 KiB of the object.
     pub(crate) fn crcs(self) -> Vec<u32> {
         self.crcs
     }
@@ -78,18 +79,18 @@ impl Checksums {
         base64::encode(self.md5)
     }
 
-    /// The etag that most servers give to these bytes.
+    /// Returns the etag that most S3 servers give to an object with these bytes: their MD5.
     pub(crate) fn etag(&self) -> Etag {
         Etag::new(hex::encode(self.md5))
     }
 }
 
-/// Computes the CRC-32Cs of units while the bytes arrive.
+/// Computes the CRC-32C of each 256 KiB of an object while the bytes arrive.
 #[derive(Debug, Default)]
 pub(crate) struct Units {
     done: Vec<u32>,
     crc: u32,
-    /// Bytes of the unit that is not complete yet.
+    /// Number of bytes in the current, incomplete unit of 256 KiB.
     taken: u64,
 }
 
@@ -116,16 +117,16 @@ impl Units {
     }
 }
 
-/// The result of checking a body.
+/// The result of verifying the body of a GET against the object's checksums.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// The bytes match everything that is known about them.
+    /// The bytes match all known checksums.
     Right,
-    /// The bytes are wrong.
+    /// The bytes don't match checksums that certainly belong to this object.
     Wrong,
-    /// The bytes do not match the recorded checksums, but these may belong to other bytes. The
-    /// number is a fingerprint of the bytes: if two replies have the same one, S3 really holds
-    /// these bytes.
+    /// The bytes don't match the recorded checksums, but those checksums may be from an earlier
+    /// version of the object. The number is a fingerprint of the received bytes: if two replies
+    /// have the same fingerprint, S3 really holds these bytes.
     Doubtful(u32),
 }
 
@@ -133,12 +134,13 @@ pub(crate) enum Verdict {
 #[derive(Debug)]
 pub(crate) enum Comparison {
     Nothing,
-    /// Compares with the etag of the whole object, which may be an MD5.
+    /// Compares the MD5 of the whole object with the etag, which may or may not be an MD5.
     Whole {
         md5: Md5,
         etag: Etag,
     },
-    /// Compares whole units, from the first one that begins in the range.
+    /// Compares the CRC-32C of each whole unit of 256 KiB, from the first unit that begins in the
+    /// range.
     Units {
         skip: u64,
         found: Units,
@@ -148,15 +150,17 @@ pub(crate) enum Comparison {
 }
 
 impl Comparison {
-    /// For a range of an object of `size` bytes whose metadata has checksums.
+    /// Starts to verify a range of an object of `size` bytes against the checksums from the
+    /// object's metadata.
     pub(crate) fn new(known: Checksums, etag: &Etag, range: &Range<u64>, size: u64) -> Self {
         let is_certain = known.etag() == *etag;
         let from_first = known.crcs.into_iter().skip(range.start.div_ceil(UNIT_BYTES) as usize);
         Self::units(from_first.map(Some), is_certain, range, size)
     }
 
-    /// For a range of an object of `size` bytes. `known`: the checksums of the units from the first
-    /// one that begins in the range. `is_certain`: they certainly belong to these bytes.
+    /// Starts to verify a range of an object of `size` bytes. `known` has the checksum of each 256
+    /// KiB, from the first unit that begins in the range. `is_certain` says that these checksums
+    /// certainly belong to this version of the object.
     pub(crate) fn units(
         known: impl Iterator<Item = Option<u32>>,
         is_certain: bool,
@@ -171,8 +175,8 @@ impl Comparison {
         Self::Units { skip, found: Units::default(), known, is_certain }
     }
 
-    /// For a whole object of which only the etag is known. The etag is not an MD5 for objects of
-    /// parts, for some encrypted objects, and on some servers.
+    /// Starts to verify a whole object against its etag, for lack of other checksums. The etag is
+    /// not an MD5 for multipart objects, for some encrypted objects, and on some servers.
     pub(crate) fn whole(etag: &Etag) -> Self {
         let text = etag.as_str();
         match text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit()) {
@@ -194,7 +198,7 @@ impl Comparison {
         }
     }
 
-    /// Returns the result after the last byte.
+    /// Finishes the comparison after the last byte, and returns whether the bytes match.
     pub(crate) fn end(self) -> Verdict {
         match self {
             Self::Nothing => Verdict::Right,

@@ -17,8 +17,8 @@ const CONCURRENCY_DEFAULT: usize = 64;
 #[serde(deny_unknown_fields)]
 pub struct BucketConfig {
     pub bucket: String,
-    /// Added before every key. A prefix that is not empty is a folder: it gets one `/` at its end
-    /// and none at its start.
+    /// The prefix that is added before every key. A prefix that isn't empty is used as a folder,
+    /// with one `/` at its end and none at its start.
     #[serde(default)]
     pub prefix: String,
     #[serde(default)]
@@ -29,15 +29,16 @@ pub struct BucketConfig {
     /// given, here or in the environment.
     #[serde(default)]
     pub path_style: Option<bool>,
-    /// Used in place of the environment's credentials.
+    /// An access key to use in place of the credentials from the environment.
     #[serde(default)]
     pub credentials: Option<StaticCredentials>,
     #[serde(default)]
     pub timeouts: Timeouts,
-    /// Requests in flight at most, of one `Bucket` and its clones; further ones wait.
+    /// Maximum number of S3 requests in flight, for one `Bucket` and its clones. Further requests
+    /// wait.
     #[serde(default = "concurrency_default")]
     pub concurrency: usize,
-    /// How often a read is tried. A mutation is repeated only after a SlowDown.
+    /// Maximum number of attempts of a read. A mutation is repeated only after a SlowDown.
     #[serde(default = "read_attempts_default")]
     pub read_attempts: u32,
     /// Send `Content-MD5` with every upload, so that the server refuses bytes that were changed in
@@ -47,31 +48,33 @@ pub struct BucketConfig {
     /// Nothing is written to the bucket, and no credentials are needed if it is public.
     #[serde(default)]
     pub read_only: bool,
-    /// How S3 encrypts new objects: one of [`ENCRYPTIONS`]. Default: as the bucket says.
+    /// The server-side encryption of new objects: one of [`ENCRYPTIONS`]. Default: the bucket's own
+    /// setting.
     #[serde(default)]
     pub sse: Option<String>,
-    /// The key for `aws:kms`. Default: the account's own key for S3.
+    /// The id of the KMS key for the encryption `aws:kms`. Default: the account's own key for S3.
     #[serde(default)]
     pub sse_kms_key_id: Option<String>,
     /// The storage class of new objects. Default: as the bucket says.
     #[serde(default)]
     pub storage_class: Option<String>,
-    /// The uid of files whose objects have none.
+    /// The uid of a file whose object has no owner in its metadata.
     #[serde(default)]
     pub uid: u32,
-    /// The gid of files whose objects have none.
+    /// The gid of a file whose object has no group in its metadata.
     #[serde(default)]
     pub gid: u32,
-    /// The permission bits of files whose objects name none.
+    /// The permission bits of a file whose object has none in its metadata.
     #[serde(default = "file_mode_default")]
     pub file_mode: u32,
-    /// The permission bits of directories whose objects name none.
+    /// The permission bits of a directory whose object has none in its metadata.
     #[serde(default = "dir_mode_default")]
     pub dir_mode: u32,
-    /// Limit of the parts of one object. Some servers allow fewer than the 10,000 of AWS.
+    /// Maximum number of parts in a multipart upload. Some servers allow fewer than AWS's 10,000.
     #[serde(default = "parts_max_default")]
     pub parts_max: u32,
-    /// How `If-Match` is sent until a probe has found the server's form.
+    /// Whether etags in `If-Match` are quoted, until a probe has found the form that the server
+    /// accepts.
     #[serde(default)]
     pub etag_form: EtagForm,
 }
@@ -80,13 +83,13 @@ pub struct BucketConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EtagForm {
-    /// With quotes, as HTTP defines it.
+    /// The etag is sent in quotes, as HTTP defines it.
     #[default]
     Quoted,
-    /// Without quotes. Some versions of Ceph match no other form.
+    /// The etag is sent without quotes. Some versions of Ceph match no other form.
     Bare,
-    /// With quotes until a data node has tested the server. A leader sends this to a node that
-    /// registers before the leader's own probe has ended.
+    /// The etag is sent in quotes until the data node has tested the server. The metadata leader
+    /// sends this value to a node that registers before the leader's own test has ended.
     Untested,
 }
 
@@ -99,12 +102,12 @@ pub(crate) const ARCHIVES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"];
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Timeouts {
-    /// To connect, with TLS.
+    /// Timeout for connecting, including the TLS handshake.
     pub connect_ms: u64,
-    /// From the first byte of a request to the headers of its reply. Uploads and copies get more
-    /// time for their bytes.
+    /// Timeout from the first byte of a request to the headers of its reply. Uploads and copies get
+    /// extra time for their bytes.
     pub request_ms: u64,
-    /// Between two pieces of a GET's body.
+    /// Maximum time between two pieces of a GET's body.
     pub idle_ms: u64,
     /// How long a request is repeated while S3 asks for fewer requests.
     pub throttled_ms: u64,
@@ -142,7 +145,7 @@ pub struct StaticCredentials {
 }
 
 impl fmt::Debug for StaticCredentials {
-    /// Secrets stay out of logs.
+    /// Prints only the access key, so that the secret key and the session token stay out of logs.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("StaticCredentials").field("access_key", &self.access_key).finish()
     }
@@ -168,7 +171,8 @@ fn yes() -> bool {
 }
 
 impl BucketConfig {
-    /// A whole bucket with the default settings.
+    /// Returns the configuration for a whole bucket, without a prefix, and with the default
+    /// settings.
     pub fn new(bucket: impl Into<String>) -> Self {
         Self {
             bucket: bucket.into(),
@@ -196,7 +200,7 @@ impl BucketConfig {
 
     /// Checks the rules that serde can't check. The error says what to change.
     pub fn validate(&self) -> Result<(), String> {
-        // The names of AWS for a directory bucket, and for an access point of one.
+        // AWS gives these suffixes to the names of directory buckets, and of their access points.
         if self.bucket.ends_with("--x-s3") || self.bucket.ends_with("--xa-s3") {
             return Err(format!(
                 "{} is a directory bucket of S3 Express, which lists keys in no order and from no \
@@ -217,7 +221,8 @@ impl BucketConfig {
                  GLACIER_IR, or a lifecycle rule"
             ));
         }
-        // A header that can't be sent would be left out.
+        // Refuses values that aren't valid in an HTTP header, because requests would otherwise be
+        // sent without that header.
         let is_bad =
             |text: &&String| text.is_empty() || !text.bytes().all(|b| b.is_ascii_graphic());
         if let Some(bad) =
@@ -231,7 +236,8 @@ impl BucketConfig {
         }
     }
 
-    /// The attributes of an object that has none. `modified` is the object's own time.
+    /// Returns the configured default attributes for an object whose metadata has none. `modified`
+    /// is the object's Last-Modified time.
     pub fn attributes_for(&self, key: &str, modified: Timestamp) -> Attributes {
         let permissions = if key.ends_with('/') { self.dir_mode } else { self.file_mode };
         let plain = Attributes::default_for(key, modified);

@@ -76,13 +76,13 @@ const TYPES: &[(&str, &str)] = &[
     ("video/x-msvideo", "avi"),
 ];
 
-/// The type for a key's extension, if it is a common one.
+/// Returns the MIME type for a key's file extension, if the extension is a common one.
 pub fn content_type(key: &str) -> Option<&'static str> {
     let name = key.rsplit('/').next()?;
     let (stem, ending) = name.rsplit_once('.')?;
     let ending = ending.to_ascii_lowercase();
     let known = |(_, endings): &&(&str, &str)| endings.split(' ').any(|known| known == ending);
-    // A dot at the start hides a file; it does not start an extension.
+    // A name such as `.json` has no extension: a leading dot only hides the file.
     TYPES.iter().find(known).filter(|_| !stem.is_empty()).map(|(name, _)| *name)
 }
 

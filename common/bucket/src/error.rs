@@ -17,9 +17,10 @@ pub enum ErrorKind {
     PreconditionFailed,
     /// 409: another conditional mutation was in progress; check the object and retry.
     Conflict,
-    /// 401 or 403: the credentials lack a right. The message names it.
+    /// 401 or 403: the credentials lack a permission. The error's message names the permission.
     Denied,
-    /// There are no credentials, or they are expired or unknown. They may be renewed.
+    /// The credentials are missing, expired, or unknown to S3. A retry may succeed once they are
+    /// renewed.
     Credentials,
     /// The object is in an archive, such as Glacier, and is not restored.
     Archived,
@@ -27,9 +28,9 @@ pub enum ErrorKind {
     Tls,
     /// The bucket does not exist.
     NoSuchBucket,
-    /// The server asks for fewer requests; it did nothing.
+    /// The server asks for fewer requests, and has not carried out this request.
     Throttled,
-    /// 5xx on a read.
+    /// The server answered a read with a 5xx status.
     Server,
     /// A read timed out.
     Timeout,
@@ -50,7 +51,7 @@ pub enum ErrorKind {
 /// What a caller does after a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Advice {
-    /// The failure passes by itself: wait, and send the request again.
+    /// The failure is transient: wait, and send the request again.
     TryAgain,
     /// S3 will give the same answer until a person changes something.
     Never,
@@ -77,7 +78,7 @@ impl ErrorKind {
 pub struct S3Error {
     pub kind: ErrorKind,
     pub op: Operation,
-    /// Relative to the bucket's prefix, as the caller gave it; empty for whole-bucket calls.
+    /// The request's key, relative to the bucket's prefix; empty for a call on the whole bucket.
     pub key: String,
     pub message: String,
 }
@@ -96,7 +97,8 @@ impl S3Error {
         Self { kind, op, key: key.into(), message: message.into() }
     }
 
-    /// The mutation may have been done: first send a HEAD and compare the nonce.
+    /// Whether the mutation may have taken effect despite the error. The caller must then send a
+    /// HEAD and compare the object's nonce.
     pub fn is_ambiguous(&self) -> bool {
         self.kind == ErrorKind::Ambiguous
     }
@@ -105,13 +107,13 @@ impl S3Error {
         self.kind == ErrorKind::NotFound
     }
 
-    /// The same request may succeed later, although nothing else changes. For a mutation this is
-    /// true only if it is certain that nothing was done.
+    /// Whether the same request may succeed later without anybody's help. For a mutation this is
+    /// true only if the request certainly had no effect.
     pub fn is_transient(&self) -> bool {
         self.kind.advice() == Advice::TryAgain
     }
 
-    /// The same request fails until a person changes something.
+    /// Whether the same request will keep failing until an operator fixes the cause.
     pub fn is_lasting(&self) -> bool {
         self.kind.advice() == Advice::Never
     }

@@ -40,7 +40,8 @@ impl Operation {
         }
     }
 
-    /// The actions that a policy must allow, as AWS and MinIO name them.
+    /// Returns the IAM actions that a policy must allow for this operation, as AWS and MinIO name
+    /// them.
     pub fn rights(self) -> &'static str {
         use Operation::*;
         match self {

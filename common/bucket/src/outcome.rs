@@ -15,7 +15,8 @@ impl From<&PutCondition> for Condition {
 }
 
 impl S3Error {
-    /// The outcome of a mutation with this error: it certainly changed nothing, or it is in doubt.
+    /// Converts the error of an S3 mutation into the outcome that data nodes and the leader report:
+    /// the mutation certainly had no effect, or may have had one.
     pub fn outcome(&self) -> StoreOutcome {
         use ErrorKind::*;
         match self.kind {
@@ -26,7 +27,8 @@ impl S3Error {
         }
     }
 
-    /// The outcome of a mutation that was not sent, because a request before it had this error.
+    /// Returns the outcome of a mutation that was never sent, because an earlier request failed
+    /// with this error.
     pub fn prevents(&self) -> StoreOutcome {
         match self.is_lasting() {
             true => StoreOutcome::Refused(self.to_string()),

@@ -23,10 +23,13 @@ use crate::{
     types::{Condition, Etag, Metadata, PROBE_PREFIX, Part, UploadId},
 };
 
-/// A part copy counts as unsupported after this many ambiguous replies.
+/// Maximum number of attempts to test UploadPartCopy. If all replies are ambiguous, the server
+/// counts as not supporting the request.
 const PART_COPY_ATTEMPTS: usize = 3;
 
-/// The conditions that a server supports. `false` also if it refuses the whole request.
+/// The conditional requests and other features that an S3 server supports, and the optional
+/// permissions that are missing. A condition is also `false` if the server refuses the whole
+/// request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Conditions {
     pub put_if_absent: bool,
@@ -38,10 +41,11 @@ pub struct Conditions {
     pub copy_source_if_match: bool,
     pub copy_if_absent: bool,
     pub copy_if_match: bool,
-    /// Not a condition, but tested here too: whether UploadPartCopy works. Without it, clean ranges
-    /// are downloaded and uploaded again.
+    /// Whether the server supports UploadPartCopy. Without it, a flush downloads a file's clean
+    /// ranges and uploads them again.
     pub part_copy: bool,
-    /// Whether UploadPartCopy has a condition on its source. Without it, a HEAD follows each part.
+    /// Whether UploadPartCopy honours a condition on its source's etag. If not, a HEAD of the
+    /// source follows each copied part.
     pub part_copy_if_match: bool,
     /// The credentials lack s3:DeleteObject.
     pub delete_denied: bool,
@@ -49,10 +53,12 @@ pub struct Conditions {
     pub abort_denied: bool,
     /// The credentials lack s3:GetObjectTagging.
     pub tags_denied: bool,
-    /// Whether the requests of [`Bucket::brief`] work, and expire.
+    /// Whether the server accepts the backdated requests of [`Bucket::short_lived`], and refuses
+    /// them once they have expired.
     pub short_lived_requests: bool,
-    /// The server has folders of its own, as SeaweedFS has. There a key that ends in '/' keeps no
-    /// metadata, can't be copied, and exists for If-None-Match as soon as a key below it does.
+    /// Whether the server has real folders, as SeaweedFS does. On such a server a key that ends in
+    /// '/' keeps no metadata, can't be copied, and exists for If-None-Match as soon as a key below
+    /// it exists.
     pub bare_markers: bool,
 }
 
@@ -77,7 +83,7 @@ impl Conditions {
         bare_markers: false,
     };
 
-    /// Names of the unsupported conditions that nothing replaces, for warnings.
+    /// Returns the names of the unsupported conditions that have no workaround, for warnings.
     pub fn missing(&self) -> Vec<&'static str> {
         let all = [
             ("put_if_absent", self.put_if_absent),
@@ -94,9 +100,10 @@ impl Conditions {
     }
 }
 
-/// Tests every condition. Returns an error only if plain requests fail (no bucket, no access, no
-/// server); an unsupported condition is not an error. `who` differs between callers that may probe
-/// at the same time. Afterwards `bucket` sends `If-Match` in the form that the server takes.
+/// Tests which conditions the S3 server supports. Fails only if plain requests fail (no bucket, no
+/// access, no server); an unsupported condition is not an error. Callers that may probe at the same
+/// time must pass different values of `who`. Afterwards `bucket` sends `If-Match` in the form that
+/// the server accepts.
 #[boxed]
 pub async fn probe(bucket: &Bucket, who: &str) -> Result<Conditions, S3Error> {
     let (mut form, mut found) = (EtagForm::Quoted, test(bucket, who, EtagForm::Quoted).await?);
@@ -148,7 +155,8 @@ fn wrong() -> Etag {
     Etag::new("00000000000000000000000000000000")
 }
 
-/// Whether the server refused the request. Errors that do not depend on the condition are returned.
+/// Whether the server refused a test request because of its condition. Errors that are unrelated to
+/// the condition are returned.
 fn refused<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
     match reply {
         Ok(_) => Ok(false),
@@ -161,7 +169,8 @@ fn refused<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
     }
 }
 
-/// Whether the server did the request. `false` also if it does not support the request.
+/// Whether the server carried out a test request. Also `false` if the server doesn't support the
+/// request.
 fn worked<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
     match reply {
         Ok(_) => Ok(true),
@@ -180,13 +189,13 @@ impl Probe<'_> {
         format!("{}{name}", self.folder)
     }
 
-    /// Stores a known object and returns its etag.
+    /// Stores a new test object under `name`, and returns its etag.
     async fn fresh(&self, name: &str) -> Result<Etag, S3Error> {
         let body = Bytes::from(format!("probe of {name}"));
         self.bucket.put(&self.key(name), body, &Metadata::new(), &Condition::None).await
     }
 
-    /// Whether the object is still the one with `etag`.
+    /// Whether the test object `name` still exists with this etag.
     async fn is_still(&self, name: &str, etag: &Etag) -> Result<bool, S3Error> {
         match self.bucket.head(&self.key(name)).await {
             Ok(info) => Ok(info.etag == *etag),
@@ -195,7 +204,8 @@ impl Probe<'_> {
         }
     }
 
-    /// Tries a PUT whose condition is false, and then, for If-Match, one whose condition is true.
+    /// Tests a condition of PUT: the server must refuse a PUT with the false condition `bad`. If
+    /// `good` is set, the server must also accept a PUT with a true If-Match.
     async fn put(&self, name: &str, bad: Condition, good: bool) -> Result<bool, S3Error> {
         let etag = self.fresh(name).await?;
         let (key, none) = (self.key(name), Metadata::new());
@@ -218,7 +228,8 @@ impl Probe<'_> {
         Ok((upload, vec![part]))
     }
 
-    /// Ends an upload. Without the right to abort it, completes it.
+    /// Aborts a test's multipart upload. If the credentials may not abort uploads, completes the
+    /// upload instead.
     async fn end(&self, key: &str, upload: &UploadId, parts: &[Part]) -> Result<(), S3Error> {
         if is_denied(self.bucket.abort_multipart(key, upload).await)? {
             self.abort_denied.store(true, Ordering::Relaxed);
@@ -238,7 +249,8 @@ impl Probe<'_> {
             self.end(&key, &upload, &parts).await?;
         }
         if honoured && good {
-            // Without the right to abort, `end` has replaced the object.
+            // Stores the test object anew, because `end` has replaced it if the credentials may not
+            // abort uploads.
             let etag = self.fresh(name).await?;
             let (upload, parts) = self.upload(name).await?;
             let condition = Condition::IfMatch(etag);
@@ -263,7 +275,8 @@ impl Probe<'_> {
         Ok(refused(reply)? && self.is_still(name, &etag).await?)
     }
 
-    /// Runs the tests concurrently. Each has its own keys, except for the source of copies.
+    /// Runs all tests of the S3 server concurrently. Each test has its own keys, except for the
+    /// shared source of copies.
     async fn all(&self) -> Result<Conditions, S3Error> {
         let source = &self.fresh("copy-source").await?;
         let tests: [BoxFuture<'_, Result<bool, S3Error>>; 14] = [
@@ -282,7 +295,8 @@ impl Probe<'_> {
             Box::pin(async { self.bucket.are_tags_denied(&self.key("copy-source")).await }),
             Box::pin(self.bare_markers()),
         ];
-        // Each test runs to its end, so that none leaves an upload behind.
+        // Each test runs to its end even if another fails, so that no test leaves a multipart
+        // upload behind.
         let mut found = join_all(tests).await.into_iter();
         let mut next = || found.next().unwrap_or(Ok(false));
         let (put_if_absent, put_if_match) = (next()?, next()?);
@@ -316,7 +330,8 @@ impl Probe<'_> {
         let key = self.key("get");
         let bad = self.bucket.get(&key, Some(&wrong()), None).await;
         if bad.as_ref().is_err_and(|e| e.kind == ErrorKind::Integrity) {
-            // The client's own comparison of etags found this: the server ignored the condition.
+            // The server ignored If-Match and sent the object. Only the client's own comparison of
+            // etags caused the error.
             return Ok(false);
         }
         let good = self.bucket.get(&key, Some(&etag), None).await.map(drop);
@@ -349,7 +364,8 @@ impl Probe<'_> {
             }
         }
         self.end(&to, &upload, reply.as_ref().map_or(&[], std::slice::from_ref)).await?;
-        // A server that doesn't know the request may take it for an UploadPart without bytes.
+        // An ambiguous reply counts as "not supported": a server that doesn't know UploadPartCopy
+        // may take the request for an UploadPart without bytes.
         Ok(reply.map_err(|e| match e.is_ambiguous() {
             true => S3Error { kind: ErrorKind::Invalid, ..e },
             false => e,
@@ -378,8 +394,8 @@ impl Probe<'_> {
             Err(e) if e.kind == ErrorKind::Timeout || e.is_lasting() => true,
             Err(e) => return Err(e),
         };
-        // Retries, because a new leader relies on the previous leader's result, and one slow reply
-        // must not change that.
+        // Tries up to three times, because a new leader relies on getting the same result as the
+        // previous leader, and one slow reply must not change the result.
         let mut works = copy(short_lived).await.is_ok();
         for _ in 0..2 {
             let Some(short_lived) = self.bucket.short_lived().filter(|_| !works) else { break };
@@ -391,7 +407,8 @@ impl Probe<'_> {
     async fn bare_markers(&self) -> Result<bool, S3Error> {
         let (key, name) = (self.key("marker/"), "probe");
         let metadata = Metadata::from([(name.to_owned(), "kept".to_owned())]);
-        // A server that refuses markers can still store files.
+        // A server that refuses directory markers can still store files, so the refusal doesn't
+        // fail the probe.
         if !worked(self.bucket.put(&key, Bytes::new(), &metadata, &Condition::None).await)? {
             return Ok(false);
         }

@@ -7,18 +7,19 @@ use std::{collections::BTreeMap, fmt, time::SystemTime};
 use md5::{Digest as _, Md5};
 use serde::{Deserialize, Serialize};
 
-/// Folder of the objects of [`crate::probe`], relative to the bucket's prefix.
+/// The key prefix of the test objects of [`crate::probe`], relative to the bucket's prefix.
 pub const PROBE_PREFIX: &str = ".ebb/probe/";
 
 /// The metadata of an object. For user metadata, the name is in lower case without `x-amz-meta-`,
 /// and the value is printable ASCII. For other headers, the name is a colon and the header's name
 /// in lower case, such as `:content-type`; no user metadata has a colon in its name.
 pub type Metadata = BTreeMap<String, String>;
-/// The most user metadata that an object may have, names and values together. Some servers also
-/// count the prefix of the headers' names.
+/// Maximum size of an object's user metadata in bytes, names and values together. Some servers also
+/// count the `x-amz-meta-` of each name.
 pub const METADATA_BYTES_MAX: usize = 2048;
 
-/// How many bytes of [`METADATA_BYTES_MAX`] the metadata uses, by the strictest way to count.
+/// Returns the size of the user metadata in bytes, counted as the strictest servers count it
+/// against [`METADATA_BYTES_MAX`].
 pub fn metadata_bytes(metadata: &Metadata) -> usize {
     let user = metadata.iter().filter(|(name, _)| !name.starts_with(':'));
     user.map(|(name, value)| "x-amz-meta-".len() + name.len() + value.len()).sum()
@@ -30,7 +31,7 @@ pub fn metadata_bytes(metadata: &Metadata) -> usize {
 pub struct Etag(String);
 
 impl Etag {
-    /// Accepts the header form (`"abc"`, `W/"abc"`) and the bare form (`abc`).
+    /// Parses an etag from the header form (`"abc"`, `W/"abc"`) or the bare form (`abc`).
     pub fn new(text: impl AsRef<str>) -> Self {
         let text = text.as_ref().trim();
         let text = text.strip_prefix("W/").unwrap_or(text);
@@ -47,8 +48,8 @@ impl Etag {
         self.0.contains('-')
     }
 
-    /// The etag that S3 gives to an object of these parts: the MD5 of their MD5s, and their number.
-    /// `None`: a part's etag is not an MD5.
+    /// Computes the etag that S3 gives to an object made of these parts: the MD5 of the parts'
+    /// MD5s, and the number of parts. `None`: a part's etag is not an MD5.
     pub fn of_parts(parts: &[Part]) -> Option<Self> {
         let mut md5 = Md5::new();
         for part in parts {
@@ -90,9 +91,10 @@ impl fmt::Display for UploadId {
     }
 }
 
-/// The least size in bytes of every part except the last.
+/// Minimum size in bytes of each part of a multipart upload, except the last part.
 pub const PART_BYTES_MIN: u64 = 5 * 1024 * 1024;
-/// A PUT of up to this many bytes is small: it never waits for a part or a larger PUT (R146).
+/// Maximum size in bytes of a PUT that counts as small. A small PUT never waits for a multipart
+/// part or a larger PUT (R146).
 pub const SMALL_PUT_BYTES_MAX: u64 = 1 << 20;
 /// Highest part number, S3's own limit.
 pub const PART_NUMBER_MAX: u32 = 10_000;
@@ -104,7 +106,7 @@ pub const KEY_BYTES_MAX: usize = 1024;
 pub struct Part {
     pub number: u32,
     pub etag: Etag,
-    /// CRC-32C of each unit of the part, if known.
+    /// The CRC-32C of each 256 KiB of the part; empty if unknown.
     #[serde(default)]
     pub crcs: Vec<u32>,
 }
@@ -122,13 +124,14 @@ pub struct ListedPart {
 pub enum Condition {
     #[default]
     None,
-    /// `If-None-Match: *`
+    /// The key must not exist: `If-None-Match: *`.
     IfAbsent,
-    /// `If-Match: "etag"`
+    /// The key's object must have this etag: `If-Match: "etag"`.
     IfMatch(Etag),
 }
 
-/// What HEAD returns of an object. For GET, `size` is also that of the whole object.
+/// An object's etag, size, time and metadata, from a HEAD or a GET. `size` is that of the whole
+/// object, even after a GET of a range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObjectInfo {
     pub etag: Etag,
@@ -142,11 +145,12 @@ pub struct ObjectInfo {
 pub struct ListRequest {
     pub prefix: String,
     pub delimiter: Option<String>,
-    /// Only keys after this one. Ignored by servers when `continuation` is given.
+    /// Lists only keys after this key. Servers ignore this field when `continuation` is given.
     pub start_after: Option<String>,
-    /// The `next` of the previous page.
+    /// The continuation token from the previous page ([`ListPage::next`]).
     pub continuation: Option<String>,
-    /// At most this many keys and prefixes together; the server's limit (1000) also holds.
+    /// Maximum number of keys and common prefixes in the page. The server's limit of 1000 also
+    /// applies.
     pub max_keys: Option<u32>,
 }
 
@@ -158,12 +162,12 @@ pub struct ListedObject {
     pub last_modified: SystemTime,
 }
 
-/// One page: keys and common prefixes, each in byte order.
+/// One page of a listing: objects and common prefixes, each in byte order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ListPage {
     pub objects: Vec<ListedObject>,
     pub prefixes: Vec<String>,
-    /// Token of the next page, if there is one.
+    /// The continuation token for the next page. `None`: this is the last page.
     pub next: Option<String>,
 }
 

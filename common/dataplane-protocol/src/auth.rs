@@ -11,7 +11,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 use sha2::Sha256;
 use std::net::SocketAddr;
 
-/// Bytes of a MAC.
+/// Length of a message authentication code (HMAC-SHA256), in bytes.
 pub const MAC_BYTES: usize = 32;
 
 /// The secret that makes a process a member of the cluster. Made by `ebb up`, 32 random bytes.
@@ -35,7 +35,7 @@ impl std::fmt::Debug for ClusterKey {
 pub struct BadKey;
 
 impl ClusterKey {
-    /// The key of 32 bytes.
+    /// Builds a cluster key from its 32 bytes.
     pub fn new(bytes: [u8; 32]) -> Self {
         let begun = Hmac::new_from_slice(&bytes).expect("HMAC takes any key length");
         Self { bytes, begun }
@@ -46,12 +46,12 @@ impl ClusterKey {
         hex::decode_to_slice(text.trim(), &mut key).map_err(|_| BadKey)?;
         Ok(Self::new(key))
     }
-    /// The content of a key file.
+    /// Formats the key as 64 hexadecimal digits: the content of a key file.
     pub fn to_hex(&self) -> String {
         hex::encode(self.bytes)
     }
 
-    /// The id of a cluster without a configured one. It is derived from the key.
+    /// Derives the cluster id from the key. Used when no id is configured.
     pub fn cluster(&self) -> ClusterId {
         let mac = self.sign(&[b"ebb-cluster"]);
         ClusterId(mac.into_iter().take(16).fold(0, |id, byte| id << 8 | u128::from(byte)))
@@ -82,7 +82,7 @@ impl ClusterKey {
         self.hmac(parts).finalize().into_bytes().into()
     }
 
-    /// Whether `mac` signs the parts, in constant time.
+    /// Checks in constant time that `mac` is this key's signature of `parts`.
     pub fn verify(&self, parts: &[&[u8]], mac: &[u8; MAC_BYTES]) -> bool {
         self.hmac(parts).verify_slice(mac).is_ok()
     }
@@ -99,7 +99,8 @@ pub enum Role {
     Data,
     /// The controller, and operators' tools; may ask a core for its counters.
     Controller,
-    /// A core of a data node that calls a core of another node; identifies itself in [`PeerHello`].
+    /// A core of a data node that calls a core of another node. The caller identifies itself in
+    /// [`PeerHello`].
     Node,
 }
 
@@ -116,7 +117,7 @@ pub struct PeerHello {
     pub boot: u128,
     /// The called core.
     pub to: CoreRef,
-    /// The store of the called node, from the caller's map.
+    /// The identity of the called node's store, according to the caller's cluster map.
     pub to_store: u128,
 }
 
@@ -124,17 +125,19 @@ pub struct PeerHello {
 /// secret that TLS gives to both ends. So the proof can't be replayed on another connection.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Proof {
-    /// The MAC's key is the cluster key.
+    /// Proves the cluster key: the MAC is computed with that key.
     Key([u8; MAC_BYTES]),
-    /// The MAC's key is the secret of a token with these claims ([`Claims::text`]). Metadata
-    /// servers accept this proof.
+    /// Proves a token with these claims ([`Claims::text`]): the MAC is computed with the token's
+    /// secret. Metadata servers accept this proof.
     Token(String, [u8; MAC_BYTES]),
-    /// The MAC's key is the pass of [`Hello::session`] and this user. Data nodes accept this proof.
+    /// Proves a session of this user: the MAC is computed with the secret that the metadata server
+    /// issued for [`Hello::session`] ([`ClusterKey::pass`]). Data nodes accept this proof.
     Pass(UserId, [u8; MAC_BYTES]),
 }
 
 impl Proof {
-    /// The MAC of a proof. `secret` is the cluster key, a token's secret or a pass.
+    /// Computes the MAC of a connection's TLS channel binding. `secret` is the cluster key, a
+    /// token's secret, or a session's secret ([`ClusterKey::pass`]).
     pub fn mac(secret: &ClusterKey, binding: &[u8; 32]) -> [u8; MAC_BYTES] {
         secret.sign(&[b"ebb-hello", binding])
     }
@@ -143,7 +146,8 @@ impl Proof {
 /// The sessions that were opened with a token and have not ended (R118).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct LiveSessions {
-    /// Changes when such a session ends, and when the user table changes.
+    /// The version of this list. It changes when a token's session ends, and when the user table
+    /// changes.
     pub version: u64,
     /// The number of the newest session at this version. The list says nothing about later
     /// sessions.
@@ -153,7 +157,7 @@ pub struct LiveSessions {
 }
 
 impl LiveSessions {
-    /// Whether this is a token's session that is known to have ended.
+    /// Whether `session` was opened with a token and is known to have ended.
     pub fn has_ended(&self, session: SessionId) -> bool {
         session.is_of_token()
             && session.number() <= self.newest
@@ -166,7 +170,8 @@ impl LiveSessions {
 pub struct Ends {
     caller: SocketAddr,
     server: SocketAddr,
-    /// Identifies the kernel and the network namespace of the observing side, if they are known.
+    /// Identifies the kernel and the network namespace of the side that saw these addresses, if
+    /// known.
     network: Option<String>,
 }
 
@@ -187,26 +192,26 @@ pub struct Hello {
     pub cluster: ClusterId,
     /// The caller's role.
     pub role: Role,
-    /// The caller's session (0 if none). A core has one live connection per (session, lane): once a
-    /// newer connection is authenticated, the core closes the older one before it accepts a write
-    /// (PROTOCOL §5).
+    /// The caller's session, or 0. A core keeps one live connection per session and lane: when a
+    /// newer connection is authenticated, the core closes the older connection before it accepts a
+    /// write (PROTOCOL §5).
     pub session: SessionId,
     /// The caller's node id if it is a data node.
     pub node: NodeId,
-    /// Number of the connection among those that the session has to this core.
+    /// The index of this connection among the session's parallel connections to this core.
     pub lane: u32,
-    /// Only for [`Role::Node`]. A core has one live connection per (calling core, lane): once a
-    /// newer connection is authenticated, the core closes the older one before it accepts a
-    /// request.
+    /// Identifies the calling core; set only for [`Role::Node`]. A core keeps one live connection
+    /// per calling core and lane: when a newer connection is authenticated, the core closes the
+    /// older connection before it accepts a request.
     pub peer: Option<PeerHello>,
-    /// If set, the caller proposes to continue without TLS. The value is the connection as the
-    /// caller sees it.
+    /// If set, the caller proposes to continue without TLS. The value is the connection's two
+    /// addresses as the caller sees them.
     pub ends: Option<Ends>,
 }
 
 impl Hello {
-    /// Whether the proof was made for this cluster key and this connection. A token or a pass is
-    /// accepted only for the role `Client`.
+    /// Whether the caller's proof is valid for this cluster key and this connection. Only the role
+    /// `Client` may use a token or a session's secret.
     pub fn is_proved(&self, key: &ClusterKey, binding: &[u8; 32]) -> bool {
         let is_by = |secret: &ClusterKey, mac| secret.verify(&[b"ebb-hello", binding], mac);
         match &self.proof {
@@ -225,7 +230,8 @@ impl Hello {
         let Some(there) = &self.ends else { return false };
         let is_for_data = matches!(self.role, Role::Client | Role::Node);
         let is_direct = (here.caller, here.server) == (there.caller, there.server);
-        // Each network namespace has its own loopback addresses, and a relay may be in two.
+        // Loopback addresses alone don't prove that the peer is local: each network namespace has
+        // its own, and a relay may connect two namespaces.
         let is_local = here.server.ip().is_loopback()
             && here.network.is_some()
             && here.network == there.network;
@@ -238,7 +244,7 @@ impl Hello {
 pub struct Welcome {
     /// The cluster the server belongs to.
     pub cluster: ClusterId,
-    /// All later frames are sent without TLS.
+    /// Whether all later frames on the connection are sent without TLS.
     pub clear: bool,
 }
 

@@ -28,7 +28,8 @@ pub fn block_pieces(offset: u64, len: usize) -> impl Iterator<Item = std::ops::R
     })
 }
 
-/// The checksums of the pieces of a payload that starts at byte `offset` of its chunk.
+/// Computes a write's checksums: one CRC-32C for each part of `payload` between block boundaries.
+/// The payload starts at byte `offset` of its chunk.
 pub fn piece_checksums(offset: u64, payload: &[u8]) -> Vec<u32> {
     block_pieces(offset, payload.len()).map(|r| crc32c(&payload[r])).collect()
 }

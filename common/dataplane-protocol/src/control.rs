@@ -6,75 +6,82 @@ use crate::grant::{ByteRange, SignedGrant};
 use crate::ids::*;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Inodes in one batch at most.
+/// Maximum number of inodes in one control request or reply.
 pub const BATCH_MAX: usize = 1000;
-/// A usage scan reports all files of a core that has at most this many. Otherwise it reports a
+/// Maximum number of files that a core reports in a usage scan. A core with more files reports a
 /// sample of this size.
 pub const USAGE_SCAN_FILES: usize = 4_096;
-/// Writes of jobs wait while [`CoreStats::pressure_permille`] is above this. The remaining space is
-/// reserved for other files, even while S3 is unavailable (R90).
+/// Writes to files of jobs wait while a core's space for dirty data is fuller than this, in
+/// thousandths ([`CoreStats::pressure_permille`]). The remaining space is reserved for other files,
+/// even while S3 is unavailable (R90).
 pub const JOBS_PERMILLE_MAX: u16 = 900;
 
-/// Entries of the deduplication windows in one page, when a group is handed over.
+/// Maximum number of write deduplication entries in one message, when a placement group moves to
+/// another core.
 pub const WINDOW_PAGE: usize = 1024;
 
-/// A request.
+/// A request of the metadata leader to one core of a data node.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum Control {
-    /// Ends the generation g of each inode (PROTOCOL §3). The core journals g+1 as the minimum
-    /// generation, refuses writes of generations ≤ g, and pins their blocks. A repeated seal
-    /// returns the same pins. Applies to every group that the core leads in this map or a newer
-    /// one, below each inode's allocation limit. Reply [`ControlReply::Sealed`].
+    /// Seals a generation of each inode for a flush (PROTOCOL §3). The core journals the next
+    /// generation as the minimum, refuses writes of the sealed and older generations, and pins
+    /// their blocks. A repeated seal returns the same pins. Applies to each placement group below
+    /// the inode's allocation limit that the core leads in this cluster map or a newer one. Reply
+    /// [`ControlReply::Sealed`].
     Seal(MapVersion, Vec<SealItem>),
-    /// Uploads whole files, each as one object (at most one stripe, completely on this core). Reply
-    /// [`ControlReply::Stored`], one result per item.
+    /// Uploads whole files to S3, each as one object. Each file has at most one stripe, which is on
+    /// this core. Reply [`ControlReply::Stored`], with one result per file.
     PutObjects(Vec<PutObject>),
     /// Uploads one stripe of a sealed generation as one multipart part. Reply
     /// [`ControlReply::Part`].
     UploadPart(UploadPart),
-    /// Reports a committed flush (I3). Dirty extents of generations ≤ g become clean under the new
-    /// content, and so do clean extents of the old content, truncated at `valid_bytes`. Pins of ≤ g
-    /// are dropped. Applies to the groups that the core leads in this map or a newer one. `Refused`
-    /// if a group changed its primary since that map: the sender has to find the new primaries.
-    /// Reply [`ControlReply::Done`].
+    /// Reports committed flushes (I3). Dirty extents up to the flushed generation become clean
+    /// under the new content id. So do clean extents of the old content, truncated at
+    /// `valid_bytes`. Pins up to that generation are dropped. Applies to the placement groups that
+    /// the core leads in this cluster map or a newer one. If a group has changed its primary since
+    /// that map, the reply is `Refused`, and the sender must find the new primaries. Otherwise
+    /// reply [`ControlReply::Done`].
     FlushDone(MapVersion, Vec<FlushDone>),
-    /// Reports an aborted flush: drops the pins of generations ≤ g. The extents stay dirty, and the
-    /// minimum generation doesn't change. The map version means the same as in
-    /// [`Control::FlushDone`]. Reply `Done`.
+    /// Reports aborted flushes: the core drops each inode's pins up to the given generation. The
+    /// extents stay dirty, and the minimum generation doesn't change. The map version means the
+    /// same as in [`Control::FlushDone`]. Reply `Done`.
     FlushAborted(MapVersion, Vec<(InodeId, Generation)>),
-    /// Installs newer layouts: journals their pending truncates and drops the truncated data. The
-    /// grants have mode `Read`. Reply `Done`.
+    /// Installs the newer file layouts in these read grants: the core journals the pending
+    /// truncates and drops the truncated data. Reply `Done`.
     ApplyLayouts(Vec<SignedGrant>),
     /// Drops all data and state of deleted inodes. The map version means the same as in
     /// [`Control::FlushDone`]. Reply `Done`.
     DropInodes(MapVersion, Vec<InodeId>),
     /// Drops clean chunks of these inodes, or of all inodes if the list is empty. Reply `Done`.
     EvictClean(Vec<InodeId>),
-    /// Freezes a group, durably: its writes get `Frozen` until its epoch changes. Reply `Done`.
+    /// Freezes a placement group durably: the core refuses writes to the group with `Frozen` until
+    /// the group's epoch changes. Reply `Done`.
     Freeze(PgId, PgEpoch),
     /// Stops serving the group in this epoch, even reads, because another member takes over
     /// (PROTOCOL R44). Sent after `Freeze`. The core forgets this when its process restarts, but a
     /// restart also starts a new epoch (R45). Reply `Done`.
     Yield(PgId, PgEpoch),
-    /// Asks for a page of the deduplication windows of a group that is frozen in this epoch,
-    /// starting after (session, sequence) (PROTOCOL R27). Reply [`ControlReply::Windows`]; the last
-    /// page has fewer than [`WINDOW_PAGE`] entries.
+    /// Asks for a page of a frozen placement group's write deduplication entries, starting after
+    /// the given session and sequence number (PROTOCOL R27). Reply [`ControlReply::Windows`]; the
+    /// last page has fewer than [`WINDOW_PAGE`] entries.
     Windows(PgId, PgEpoch, Option<(SessionId, Sequence)>),
-    /// Takes over window entries, at most [`WINDOW_PAGE`], of a group that moves here in this
-    /// epoch. They are journaled before the epoch is committed. A late `ReleasePg` of an older
-    /// epoch doesn't remove them. Reply `Done` or `Refused`.
+    /// Gives the core up to [`WINDOW_PAGE`] write deduplication entries of a placement group that
+    /// moves to the core in this epoch. The core journals the entries before the epoch is
+    /// committed, and a late `ReleasePg` of an older epoch doesn't remove them. Reply `Done` or
+    /// `Refused`.
     TakeWindows(PgId, PgEpoch, Vec<WindowEntry>),
     /// Asks what the core holds of a group. Reply [`ControlReply::Pg`].
     PgStatus(PgId),
-    /// Releases a group that other cores hold as of this epoch. Refused if the group has dirty data
-    /// or pins here. Otherwise its clean data moves to the handover cache, where other cores may
-    /// read it for a while. Reply `Done` or `Refused`.
-    ReleasePg(PgId, PgEpoch),
-    /// Drops everything of a group, even dirty data and pins. Other cores hold the group as of this
-    /// epoch, perhaps without this node's acknowledgement (R24). The flag says that this core was
-    /// in sync until that epoch, so other cores may read its clean data for a while. Refused if, by
-    /// the core's own map, it holds the group in this epoch or a later one. Reply `Done` or
+    /// Tells the core that other cores hold a placement group as of this epoch. Refused if this
+    /// core has dirty data or pins of the group. Otherwise the group's clean data goes to the
+    /// handover cache, from which the new members may read it for a while. Reply `Done` or
     /// `Refused`.
+    ReleasePg(PgId, PgEpoch),
+    /// Makes the core drop all data of a placement group, even dirty data and pins. Other cores
+    /// hold the group as of this epoch, perhaps without this node's acknowledgement (R24). The flag
+    /// says that this core was in sync until that epoch, so the new members may read its clean data
+    /// for a while. Refused if the core's own cluster map lists it as a member in this epoch or a
+    /// later one. Reply `Done` or `Refused`.
     DiscardPg(PgId, PgEpoch, bool),
     /// Fetches chunks of a file into the cache. The grant has mode `Read`. Reply `Done`.
     Warm(SignedGrant, ByteRange),
@@ -83,11 +90,11 @@ pub enum Control {
     UsageScan(UsageScanCursor),
     /// Asks for the core's counters. Reply [`ControlReply::Stats`].
     Stats,
-    /// Asks how much of a file the core has in the groups that it leads, from this chunk on. Clean
-    /// data of another content id doesn't count. Reply [`ControlReply::Held`].
+    /// Asks how many bytes of a file the core has as a primary, from this chunk on. Clean data with
+    /// another content id doesn't count. Reply [`ControlReply::FileUsage`].
     FileUsage(InodeId, ContentId, ChunkIndex),
-    /// Makes the node fetch this version of the map if it lacks it. Reply `Done`, once the node has
-    /// it.
+    /// Makes the node fetch this version of the cluster map, if the node's map is older. Reply
+    /// `Done`, once the node has that version.
     AwaitMap(MapVersion),
 }
 
@@ -96,7 +103,7 @@ pub enum Control {
 pub struct SealItem {
     /// The inode.
     pub inode: InodeId,
-    /// The generation that ends.
+    /// The generation to seal: later writes of this generation are refused.
     pub generation: Generation,
     /// The inode's allocation limit in bytes: no grant ever allowed a write past it.
     pub alloc_limit: u64,
@@ -109,17 +116,18 @@ pub struct SealedItem {
     pub inode: InodeId,
     /// The sealed generation.
     pub generation: Generation,
-    /// Dirty ranges of generations ≤ g on this core, coalesced, in bytes of the file.
+    /// The file's byte ranges that are dirty on this core in the sealed generation or an older one.
+    /// Adjacent ranges are merged.
     pub extents: Vec<ByteRange>,
-    /// One past the last byte that was written on this core under generations ≤ g and not
-    /// truncated. 0 if there is no such byte.
+    /// The highest end offset that was written on this core up to the sealed generation, and not
+    /// truncated since. 0 if nothing was written.
     pub high_water: u64,
 }
 
-/// The condition of an S3 mutation.
+/// The precondition of an S3 request that writes or deletes an object.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum PutCondition {
-    /// None: the server doesn't support conditions, or the key was looked up just before.
+    /// No precondition: the S3 server supports none, or the key was looked up just before.
     None,
     /// The key must not exist.
     IfAbsent,
@@ -127,22 +135,23 @@ pub enum PutCondition {
     IfMatch(String),
 }
 
-/// Uploads one whole file of at most one stripe.
+/// The arguments for uploading one whole file, of at most one stripe, with a single PUT.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PutObject {
-    /// S3 must refuse the request after this time of its clock, in seconds since 1970 (R32).
+    /// When the PUT's signature expires, in seconds since 1970 by S3's clock. S3 refuses the
+    /// request afterwards (R32).
     pub expires_s: Option<u64>,
-    /// The inode and its sealed generation.
+    /// The file to upload.
     pub inode: InodeId,
     /// The sealed generation.
     pub generation: Generation,
     /// A grant with mode `Read`. Its layout names the existing object, which has the clean ranges.
     pub grant: SignedGrant,
-    /// Key to write.
+    /// The S3 key to write.
     pub key: String,
     /// Bytes of the file; at most [`STRIPE_BYTES`].
     pub size: u64,
-    /// Object metadata, the nonce included.
+    /// The object's metadata, including the nonce that identifies this attempt.
     pub metadata: Vec<(String, String)>,
     /// Condition of the PUT.
     pub condition: PutCondition,
@@ -165,18 +174,18 @@ pub struct UploadPart {
     pub part_number: u32,
     /// The stripe to upload.
     pub stripe: StripeIndex,
-    /// Bytes of the part (the last one is short).
+    /// Length of the part in bytes. Only the last part is shorter than a stripe.
     pub length: u32,
 }
 
 /// The result of one S3 mutation.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum StoreOutcome {
-    /// S3 confirmed it.
+    /// S3 confirmed the request.
     Stored {
         /// The object's (or part's) etag.
         etag: String,
-        /// Only for a part: the CRC-32C of each 256 KiB that was sent.
+        /// The CRC-32C of each 256 KiB that was sent. Set only for a part of a multipart upload.
         crcs: Vec<u32>,
     },
     /// 412, 404 or 409: the condition did not hold. The caller looks the object up.
@@ -187,7 +196,8 @@ pub enum StoreOutcome {
     Failed(String),
     /// The file's existing object is no longer the one that the layout names.
     BaseGone,
-    /// This core doesn't have the sealed generation (moved, or restarted empty): seal again.
+    /// This core doesn't have the sealed generation, because the placement group has moved or the
+    /// core restarted without data. The leader must seal again.
     NotSealed,
     /// A device error, or a checksum mismatch that could not be repaired.
     Damaged(String),
@@ -195,7 +205,7 @@ pub enum StoreOutcome {
     Refused(String),
 }
 
-/// A committed flush.
+/// A report to a core that a flush is committed, so that S3 has the file up to a generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct FlushDone {
     /// The inode.
@@ -206,9 +216,11 @@ pub struct FlushDone {
     pub content: ContentId,
     /// The content id before the flush. Clean chunks with any other content id are dropped.
     pub old_content: ContentId,
-    /// min(length, limit) of the new backing: clean data past it is dropped.
+    /// Number of bytes of the new S3 object that belong to the file. Clean data past this offset is
+    /// dropped.
     pub valid_bytes: u64,
-    /// Valid bytes of the old content when the object was made (its limit at that time).
+    /// Number of bytes of the old content that belonged to the file when the new object was
+    /// written.
     pub old_valid_bytes: u64,
 }
 
@@ -218,15 +230,16 @@ pub struct FlushDone {
 pub struct WindowEntry {
     /// The session that wrote.
     pub session: SessionId,
-    /// The session has the replies to all sequences below this one.
+    /// The client has the replies to all its writes with a lower sequence number than this.
     pub below: Sequence,
     /// Sequence of the write.
     pub sequence: Sequence,
     /// The generation under which the write was applied.
     pub generation: Generation,
-    /// The inode it wrote to.
+    /// The inode that was written.
     pub inode: InodeId,
-    /// The chunk it wrote to: a copy of a group never brings an entry without its data (R46).
+    /// The chunk that was written. When a placement group is copied, the entry goes with this
+    /// chunk, so that no member has the entry without its data (R46).
     pub chunk: ChunkIndex,
 }
 
@@ -235,11 +248,11 @@ pub struct WindowEntry {
 pub struct PgHolding {
     /// Bytes of dirty data.
     pub dirty_bytes: u64,
-    /// Pinned inodes.
+    /// Number of inodes with blocks that are pinned for a flush.
     pub pins: u64,
     /// Inodes with dirty data, at most [`BATCH_MAX`] of them.
     pub dirty_inodes: Vec<InodeId>,
-    /// Whether the group is frozen.
+    /// Whether the placement group is frozen, and so refuses writes.
     pub frozen: bool,
 }
 
@@ -264,7 +277,7 @@ pub struct CoreStats {
     pub dirty_bytes: u64,
     /// Clean bytes (cache).
     pub clean_bytes: u64,
-    /// Inodes with pins.
+    /// Number of inodes with blocks that are pinned for a flush.
     pub pins: u64,
     /// Read requests answered.
     pub reads: u64,
@@ -279,19 +292,20 @@ pub struct CoreStats {
     /// Journal batches that became durable since the store was opened. The mutations of a batch
     /// share one sync.
     pub journal_batches: u64,
-    /// Mutations in these batches, also those of the metadata plane and of the cache.
+    /// Number of mutations in all journal batches, including those for the metadata plane and for
+    /// the cache.
     pub journal_records: u64,
     /// Syncs of the device whose duration was measured.
     pub syncs: u64,
-    /// The total duration of those syncs, in ms.
+    /// The total duration of the measured syncs, in ms.
     pub sync_ms: u64,
     /// The duration of recent syncs, in ms ([`crate::stats::SyncTimes::recent_ms`]).
     pub recent_sync_ms: u64,
     /// Reads that found the blocks on the device.
     pub hits: u64,
-    /// Reads that were answered only from copies in memory.
+    /// Reads that were answered entirely from the cache in RAM.
     pub dram_hits: u64,
-    /// Bytes of those copies.
+    /// Bytes of the cache in RAM.
     pub dram_bytes: u64,
     /// Reads that went to S3.
     pub misses: u64,
@@ -316,24 +330,25 @@ pub struct CoreStats {
     pub checksum_repairs: u64,
     /// Clean bytes evicted.
     pub evicted_bytes: u64,
-    /// Cache fills whose data came from the group's former primary instead of S3.
+    /// Reads into the cache whose data came from the placement group's former primary instead of
+    /// S3.
     pub peer_reads: u64,
     /// Live connections.
     pub connections: u64,
-    /// In the groups that this core leads, the members without a complete copy: new members, and
-    /// members that fell behind after a lost connection.
+    /// Number of members without a complete copy, in the placement groups that this core leads: new
+    /// members, and members that fell behind after a lost connection.
     pub members_syncing: u64,
-    /// Bytes of copies sent to members.
+    /// Bytes that this core sent to bring other members of its placement groups in sync.
     pub copied_bytes: u64,
-    /// Mutations sent to members as primary.
+    /// Mutations that this core, as a primary, sent to other members.
     pub replicated: u64,
-    /// Mutations received from primaries as a member.
+    /// Mutations that this core, as a backup, received from primaries.
     pub followed: u64,
     /// Replies that had to wait for another member after the mutation was durable here.
     pub replication_waits: u64,
     /// Bytes that the background scrub compared with their checksums.
     pub scrubbed_bytes: u64,
-    /// Scrubs of the whole device.
+    /// Number of completed scrubs of the whole device.
     pub scrub_passes: u64,
     /// Damaged blocks that S3 doesn't have, found by the last scrub and by the current one so far.
     pub damaged_blocks: u64,
@@ -372,9 +387,10 @@ pub enum ControlReply {
 /// The position at which a usage scan continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct UsageScanCursor {
-    /// The first inode.
+    /// The first inode that the next page covers.
     pub from: InodeId,
-    /// Selects the sample. It is random for the first page.
+    /// Selects which small files are in the sample. The caller chooses a random value for the first
+    /// page.
     pub phase: u64,
 }
 
@@ -383,7 +399,7 @@ pub struct UsageScanCursor {
 pub struct FileUsage {
     /// The file.
     pub inode: InodeId,
-    /// Bytes of its blocks.
+    /// Bytes of the file's blocks on this core.
     pub bytes: u64,
     /// The part of `bytes` that S3 doesn't have.
     pub dirty_bytes: u64,
@@ -392,8 +408,8 @@ pub struct FileUsage {
 /// A page of a usage scan: files that a core holds (docs/change/PROTOCOL.md, R124).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct UsageScan {
-    /// The files.
+    /// The space that each reported file takes.
     pub files: Vec<FileUsage>,
-    /// `None`: this is the last page.
+    /// Where the next page starts. `None`: this is the last page.
     pub next: Option<UsageScanCursor>,
 }

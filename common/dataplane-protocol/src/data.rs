@@ -14,7 +14,8 @@ use crate::ids::*;
 /// Bytes of an encoded [`DataContext`].
 pub const CONTEXT_BYTES: usize = 64;
 
-/// The fields that the protocol adds to a read or a write (PROTOCOL §2, §4–6, §9).
+/// The part of a read or write request that lets the core detect a stale caller and a repeated
+/// write (PROTOCOL §2, §4–6, §9).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DataContext {
     /// Generation of the caller's grant. A write is stored under this generation.
@@ -23,16 +24,17 @@ pub struct DataContext {
     pub layout_version: LayoutVersion,
     /// Version of the caller's cluster map; never older than its grant's.
     pub map_version: MapVersion,
-    /// Epoch of the placement group in that map.
+    /// The placement group's epoch in the caller's cluster map.
     pub pg_epoch: PgEpoch,
-    /// The content id of the clean data that the caller wants (reads).
+    /// The content id of the clean data that the caller expects. Used only for reads.
     pub content: ContentId,
     /// The caller's session.
     pub session: SessionId,
-    /// Sequence of this write in the session (writes). It is unique; a retry repeats it.
+    /// The write's sequence number, unique in the session. A retry has the same number. Used only
+    /// for writes.
     pub sequence: Sequence,
-    /// The session has the replies to all writes below this sequence, so the core may drop them
-    /// from its deduplication window.
+    /// The client has the replies to all its writes with a lower sequence number, so the core may
+    /// drop those writes from its deduplication window.
     pub answered_below: Sequence,
 }
 
@@ -79,8 +81,9 @@ impl DataContext {
 /// The body of a write's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteReply {
-    /// The generation under which the write was applied; for a repeated write, that of the first
-    /// attempt. The writer records the end of its bytes under this generation (R15, R19).
+    /// The generation under which the write was applied; for a repeated write, the generation of
+    /// the first attempt. The client commits the write's end offset under this generation (R15,
+    /// R19).
     pub generation: Generation,
 }
 
@@ -100,7 +103,8 @@ impl WriteReply {
 pub struct PeerRead {
     /// The content id in the caller's layout.
     pub content: ContentId,
-    /// Valid bytes of the object in that layout; the bytes past them are zeros.
+    /// Number of bytes of the S3 object that belong to the file, by the caller's layout. Later
+    /// bytes read as zeros.
     pub valid_bytes: u64,
 }
 

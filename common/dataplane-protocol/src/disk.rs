@@ -3,7 +3,7 @@
 /// Space for the metadata log up to its next snapshot, and for transactions on the metadata state.
 const RESERVE_BYTES: u64 = 256 << 20;
 
-/// The reserve on a disk of this size: 256 MiB, or a quarter of a small disk.
+/// Returns the bytes to leave free on a disk of this size: 256 MiB, or a quarter of a small disk.
 pub fn reserve_bytes(disk_bytes: u64) -> u64 {
     RESERVE_BYTES.min(disk_bytes / 4)
 }

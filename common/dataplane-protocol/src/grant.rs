@@ -6,19 +6,20 @@ use crate::codec::{self, Malformed};
 use crate::ids::*;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Limit of pending truncates in a layout. A further truncate waits.
+/// Maximum number of pending truncates in a file's layout. A further truncate waits.
 pub const PENDING_TRUNCATES_MAX: usize = 8;
 
 /// Where the clean bytes of a file are in S3.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Backing {
-    /// Key relative to the space's prefix.
+    /// The object's S3 key, relative to the cluster's prefix.
     pub key: String,
     /// Etag that the object must have (If-Match), with quotes as S3 sends it.
     pub etag: String,
     /// Bytes of the object.
     pub length: u64,
-    /// Valid bytes of the object: no read and no part copy goes past min(length, limit).
+    /// The offset from which a truncate has removed the object's bytes from the file. No read and
+    /// no part copy goes past min(length, limit).
     pub limit: u64,
 }
 
@@ -35,7 +36,7 @@ impl Backing {
 pub struct InlineData(pub Vec<u8>);
 
 impl InlineData {
-    /// Limit of a file's inline data.
+    /// Maximum size of a file's inline data, in bytes.
     pub const BYTES_MAX: usize = 128 << 10;
 }
 
@@ -69,22 +70,23 @@ pub struct ByteRange {
 /// serve the file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct FileLayout {
-    /// Grows with every change of the layout; requests name it.
+    /// The layout's version, which grows with every change. Each read and write names the version
+    /// that it uses.
     pub version: LayoutVersion,
     /// Identifies the clean content. A clean chunk with another content id is stale.
     pub content: ContentId,
     /// Increases when another writer replaces the object in S3.
     pub lineage: Lineage,
-    /// The object contains the generations up to this one.
+    /// The newest generation whose writes are in the S3 object.
     pub clean_generation: Generation,
-    /// The object, if there is one.
+    /// The S3 object with the file's clean bytes, if the file has an object.
     pub backing: Option<Backing>,
     /// Truncates that not every primary has journaled yet, oldest first.
     pub truncates: Vec<PendingTruncate>,
     /// Length of the inline data, which takes the place of an object. 0 if the file has none.
     pub inline_bytes: u32,
-    /// The inline data. The metadata state and its log store layouts with this field empty, and a
-    /// node refuses such a layout.
+    /// The file's inline data. The metadata state machine and its log store layouts with this field
+    /// empty, and a data node refuses a layout in which it wasn't filled in.
     pub inline_data: InlineData,
 }
 
@@ -94,7 +96,7 @@ impl FileLayout {
         self.backing.as_ref().map_or(self.inline_bytes.into(), Backing::valid_bytes)
     }
 
-    /// Whether the file has inline data that is not filled in here.
+    /// Whether the file has inline data, but this copy of the layout doesn't contain the bytes.
     pub fn lacks_inline_data(&self) -> bool {
         self.inline_data.0.len() != self.inline_bytes as usize
     }
@@ -114,11 +116,11 @@ pub enum GrantMode {
 /// Permission to read or write an inode on the data nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Grant {
-    /// The cluster it is for.
+    /// The cluster in which the grant is valid.
     pub cluster: ClusterId,
     /// The inode.
     pub inode: InodeId,
-    /// Read or write.
+    /// Whether the grant allows only reads, or also writes.
     pub mode: GrantMode,
     /// Writes carry this generation; reads may return dirty data of any generation.
     pub generation: Generation,
@@ -126,29 +128,29 @@ pub struct Grant {
     pub session: SessionId,
     /// The file's layout when the grant was issued.
     pub layout: FileLayout,
-    /// The cluster map's version when the grant was issued. A node refuses the grant for a group
-    /// with a newer `since_map_version`. So a generation that the old primary sealed stays sealed
-    /// at the new primary.
+    /// The cluster map's version when the grant was issued. A node refuses the grant in a placement
+    /// group whose primary took over later (`since_map_version`). So a generation that the old
+    /// primary sealed stays sealed at the new primary.
     pub min_map_version: MapVersion,
-    /// Writes must end at or below this byte, which grows by doubling. Seals and truncates go only
-    /// to the groups below it.
+    /// The file offset at or below which all writes must end. The limit grows by doubling. Seals
+    /// and truncates go only to the placement groups of the stripes below the limit.
     pub alloc_limit: u64,
 }
 
-/// The part of a grant that requests are checked against. Core and client each keep one grant per
-/// inode and session: the one with the greatest tag. That is the grant issued last, or the write
-/// grant if two have the same limits.
+/// The fields of a grant that requests are checked against, ordered by age. Core and client each
+/// keep only the grant with the greatest tag for each inode and session. That is the grant issued
+/// last, or the write grant if two grants have the same limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GrantTag {
-    /// Version of [`Grant::view`].
+    /// The version of the grant's file layout ([`Grant::layout`]).
     pub layout: LayoutVersion,
-    /// [`Grant::generation`].
+    /// The generation that writes carry ([`Grant::generation`]).
     pub generation: Generation,
-    /// [`Grant::alloc_limit`].
+    /// The file offset at or below which writes must end ([`Grant::alloc_limit`]).
     pub alloc_limit: u64,
-    /// [`Grant::min_map_version`].
+    /// The cluster map's version when the grant was issued ([`Grant::min_map_version`]).
     pub min_map_version: MapVersion,
-    /// [`Grant::mode`].
+    /// Whether the grant allows writes ([`Grant::mode`]).
     pub mode: GrantMode,
 }
 
@@ -159,7 +161,7 @@ impl Grant {
             .filter(|body| !body.is_empty() && self.alloc_limit == 0)
     }
 
-    /// The part that requests are checked against.
+    /// Returns the fields of the grant that requests are checked against.
     pub fn tag(&self) -> GrantTag {
         GrantTag {
             layout: self.layout.version,
@@ -186,7 +188,8 @@ pub enum BadGrant {
     /// Not signed with the cluster key.
     #[error("the grant's signature does not match")]
     Forged,
-    /// Signed, but not readable (another version).
+    /// The grant has a valid signature but can't be decoded, because a program of another version
+    /// made it.
     #[error(transparent)]
     Malformed(#[from] Malformed),
 }
@@ -205,8 +208,8 @@ impl SignedGrant {
         }
         Ok(codec::decode(&self.bytes)?)
     }
-    /// Decodes the grant without checking the MAC. For clients, which need not check the
-    /// signature of their own metadata plane.
+    /// Decodes the grant without checking the MAC. Clients use this, because they trust the
+    /// metadata server that sent the grant.
     pub fn peek(&self) -> Result<Grant, Malformed> {
         codec::decode(&self.bytes)
     }

@@ -14,8 +14,8 @@ pub fn set_seed(seed: u64) {
     SEED.store(seed, Ordering::Relaxed);
 }
 
-/// A fast hasher with the seed of [`set_seed`]. Simulations set none, so their own seed replays each
-/// loop over a table.
+/// A fast hasher with the seed of [`set_seed`]. Simulations never set that seed, so tables iterate
+/// in the same order in every run.
 #[derive(Clone, Debug)]
 pub struct ProcessSeeded(FixedState);
 
@@ -34,14 +34,15 @@ impl BuildHasher for ProcessSeeded {
     }
 }
 
-/// For keys of one or two words. std's hasher costs several times as much.
+/// A hash map for small keys such as ids. The standard library's hasher costs several times as
+/// much.
 pub type HashMap<K, V> = std::collections::HashMap<K, V, ProcessSeeded>;
 
 /// A set with the hasher of [`HashMap`].
 pub type HashSet<K> = std::collections::HashSet<K, ProcessSeeded>;
 
-/// For keys that contain file names, which users choose. Each table has its own seed, so its order
-/// must decide nothing.
+/// A hash map for keys that contain file names, which users choose. Each table has its own random
+/// seed, so no decision may depend on the order of iteration.
 pub type RandomMap<K, V> = std::collections::HashMap<K, V, RandomState>;
 
 #[cfg(test)]

@@ -25,11 +25,11 @@ pub const HEADER_BYTES: usize = 64;
 pub const MAGIC: u32 = u32::from_le_bytes(*b"EBB1");
 /// Version of the wire protocol.
 pub const WIRE_VERSION: u8 = 38;
-/// Largest body on a data port.
+/// Maximum length of a frame's body on a data node's port, in bytes.
 pub const BODY_BYTES_MAX_DATA: u32 = 256 << 10;
-/// Largest body on a metadata port.
+/// Maximum length of a frame's body on a metadata server's port, in bytes.
 pub const BODY_BYTES_MAX_META: u32 = 4 << 20;
-/// Largest payload: one chunk.
+/// Maximum length of a frame's payload in bytes: one chunk.
 pub const PAYLOAD_BYTES_MAX: u32 = crate::ids::CHUNK_BYTES;
 /// Flag: this frame answers a request.
 pub const FLAG_REPLY: u16 = 1;
@@ -68,11 +68,13 @@ pub enum Opcode {
     /// A [`crate::control::Control`] request; reply [`crate::control::ControlReply`].
     Control = 0x20,
     // --- data ports, other nodes' cores: 0x30 to 0x3f ----------------------
-    /// A mutation of a group, from its primary: body [`crate::replica::Shipped`], payload the
-    /// blocks. The reply means that it is durable.
+    /// Replicates a mutation from a placement group's primary to another member. The body is a
+    /// [`crate::replica::Shipped`], and the payload has the blocks. The reply means that the
+    /// mutation is durable at the member.
     Replicate = 0x30,
-    /// Reads clean blocks that stayed here when their group moved: body [`crate::data::PeerRead`];
-    /// reply `NotHere`, or one CRC-32C per block and the blocks.
+    /// Reads clean blocks from a core that still has them after their placement group moved away.
+    /// The body is a [`crate::data::PeerRead`]. The reply is `NotHere`, or the blocks with one
+    /// CRC-32C each.
     PeerRead = 0x31,
     // --- metadata port -------------------------------------------------------
     /// A request of ebb-metaplane-protocol.
@@ -156,7 +158,7 @@ pub struct Header {
     pub offset: u32,
     /// Bytes requested or carried.
     pub length: u32,
-    /// For `Busy`, `Frozen`, `NoLease`: when to retry, in ms.
+    /// The delay before a retry, in ms. Set in replies with status `Busy`, `Frozen` or `NoLease`.
     pub retry_after_ms: u32,
     /// CRC-32C of the body.
     pub body_crc: u32,
@@ -183,7 +185,8 @@ impl Header {
         }
     }
 
-    /// The reply to `self` with a status and the same range.
+    /// Builds the header of the reply to this request, with the given status and the request's byte
+    /// range.
     pub const fn reply(&self, status: Status) -> Self {
         Self {
             flags: FLAG_REPLY,
@@ -196,13 +199,15 @@ impl Header {
         }
     }
 
-    /// Sets, in a metadata server's reply, the log index of the last change of the voters it knows.
+    /// Stores in a metadata server's reply the Raft log index of the last membership change that
+    /// the server knows. The index takes the place of the inode field.
     pub const fn with_membership(mut self, index: u64) -> Self {
         self.inode = InodeId(index);
         self
     }
 
-    /// The index that [`Header::with_membership`] set; 0: not set.
+    /// Returns the Raft log index of the last membership change that the replying metadata server
+    /// knows; 0: not set.
     pub const fn membership(&self) -> u64 {
         self.inode.0
     }
@@ -240,7 +245,8 @@ impl Header {
         self.encode_as(WIRE_VERSION)
     }
 
-    /// Encodes the header for a program of another wire version, to tell it why it is refused.
+    /// Encodes the header with another wire version, so that a peer of that version can read why it
+    /// is refused.
     pub fn encode_as(&self, version: u8) -> [u8; HEADER_BYTES] {
         let mut b = [0u8; HEADER_BYTES];
         b[0..4].copy_from_slice(&MAGIC.to_le_bytes());

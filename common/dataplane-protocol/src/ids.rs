@@ -113,7 +113,7 @@ impl std::fmt::Display for ClusterId {
 impl SessionId {
     const OF_TOKEN: u64 = 1 << 52;
 
-    /// The id of a token's session with this number.
+    /// Builds the id of a session that was opened with a token, from the session's number.
     pub const fn of_token(number: u64) -> Self {
         Self(number | Self::OF_TOKEN)
     }
@@ -138,7 +138,7 @@ impl VolumeId {
     const JOB: u64 = 1 << 63;
     const JOB_BITS: u32 = 40;
 
-    /// The volume of a job.
+    /// Builds the volume id of a job from the job's owner and number.
     pub const fn of_job(owner: UserId, job: u64) -> Self {
         Self(Self::JOB | (owner.0 as u64) << Self::JOB_BITS | job & ((1 << Self::JOB_BITS) - 1))
     }
@@ -150,7 +150,8 @@ impl VolumeId {
     pub fn is_job(self) -> bool {
         self.job_owner().is_some_and(|owner| self != Self::of_jobs(owner))
     }
-    /// The job's owner; `None`: this is no job.
+    /// Returns the owner of the job that this volume id stands for. `None`: the volume belongs to
+    /// no job.
     pub fn job_owner(self) -> Option<UserId> {
         (self.0 & Self::JOB != 0).then_some(UserId(((self.0 ^ Self::JOB) >> Self::JOB_BITS) as u32))
     }
@@ -159,14 +160,14 @@ impl VolumeId {
 impl InodeId {
     /// The root directory of the name space.
     pub const ROOT: InodeId = InodeId(1);
-    /// Bits of the counter.
+    /// Number of bits of an inode id that hold the counter.
     pub const COUNTER_BITS: u32 = 36;
-    /// Bits of the incarnation.
+    /// Number of bits of an inode id that hold the cluster's incarnation.
     pub const INCARNATION_BITS: u32 = 16;
-    /// Bits of the origin (see [`Self::origin`]).
+    /// Number of bits of an inode id that hold the pool and the metadata shard ([`Self::origin`]).
     const ORIGIN_BITS: u32 = 12;
-    /// The fixed-size fields of an inode's number: the origin, and the bit length of the
-    /// incarnation.
+    /// Number of bits at fixed positions in `st_ino` ([`Self::number`]): the pool, the metadata
+    /// shard, and the bit length of the incarnation.
     const FIXED_BITS: u32 = Self::ORIGIN_BITS + 4;
 
     /// Builds an id; `origin` is taken modulo 4096, `counter` must fit 36 bits.
@@ -183,7 +184,8 @@ impl InodeId {
     pub const fn origin(self) -> u16 {
         (self.0 >> (Self::COUNTER_BITS + Self::INCARNATION_BITS)) as u16
     }
-    /// The same id with another origin.
+    /// Returns the same inode id with other upper 12 bits, which name the pool and the metadata
+    /// shard.
     #[must_use]
     pub const fn with_origin(self, origin: u16) -> Self {
         let shift = Self::COUNTER_BITS + Self::INCARNATION_BITS;
@@ -199,7 +201,8 @@ impl InodeId {
         self.0 >> Self::COUNTER_BITS & ((1 << Self::INCARNATION_BITS) - 1)
     }
 
-    /// The counter of an incarnation stays below this, so that [`Self::number`] fits into 64 bits.
+    /// Returns the exclusive upper limit of the inode counter in this incarnation. Below the limit,
+    /// [`Self::number`] fits into 64 bits.
     pub const fn counter_end(incarnation: Incarnation) -> u64 {
         let room = u64::BITS - Self::FIXED_BITS - significant(incarnation.0 as u64);
         1 << if room < Self::COUNTER_BITS { room } else { Self::COUNTER_BITS }
@@ -239,7 +242,8 @@ impl InodeId {
         })
     }
 
-    /// The id with this number. If no id has it, an arbitrary id.
+    /// Converts an `st_ino` number back into the inode id: the reverse of [`Self::number`]. An
+    /// invalid number gives an arbitrary id.
     pub const fn of_number(number: u64) -> Self {
         if number == Self::ROOT.0 {
             return Self::ROOT;
@@ -259,7 +263,7 @@ const fn significant(n: u64) -> u32 {
 }
 
 impl Generation {
-    /// The next generation. After the last one comes the last one again, never a lower one.
+    /// Returns the next generation. Saturates at the maximum, so that a generation never decreases.
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
@@ -312,11 +316,12 @@ const fn mix(mut z: u64) -> u64 {
 pub struct PgCount(u16);
 
 impl PgCount {
-    /// Pools of a cluster that has several.
+    /// Number of pools in a cluster that has several pools.
     pub const POOLS: u16 = 16;
-    /// The pool of latency-sensitive jobs. Memory nodes hold no other (PROTOCOL R92).
+    /// The pool of placement groups for latency-sensitive jobs. Memory nodes hold groups of no
+    /// other pool (PROTOCOL R92).
     pub const MEMORY_POOL: u16 = Self::POOLS - 1;
-    /// Most groups in a pool if there are several pools.
+    /// Maximum number of placement groups per pool, in a cluster with several pools.
     pub const PER_POOL_MAX: u16 = 256;
     const POOLED: u16 = 1 << 15;
 
@@ -328,7 +333,8 @@ impl PgCount {
             _ => Self(groups & !Self::POOLED),
         }
     }
-    /// The count from its stored form; `None` if that is invalid.
+    /// Decodes the 16 bits that the superblock and the cluster map store. `None`: the value is
+    /// invalid.
     pub const fn of_raw(raw: u16) -> Option<Self> {
         match raw & !Self::POOLED {
             1..=Self::PER_POOL_MAX => Some(Self(raw)),
@@ -336,7 +342,7 @@ impl PgCount {
             _ => None,
         }
     }
-    /// The stored form.
+    /// Returns the 16 bits that the superblock and the cluster map store.
     pub const fn raw(self) -> u16 {
         self.0
     }
@@ -344,11 +350,11 @@ impl PgCount {
     pub const fn is_pooled(self) -> bool {
         self.0 & Self::POOLED != 0
     }
-    /// Groups among which the files of one pool are distributed.
+    /// Number of placement groups in each pool.
     pub const fn per_pool(self) -> u16 {
         self.0 & !Self::POOLED
     }
-    /// Groups of all pools; group ids are below it.
+    /// Number of placement groups in all pools together. All group ids are below this number.
     pub const fn total(self) -> u16 {
         let pools = if self.is_pooled() { Self::POOLS } else { 1 };
         self.per_pool().saturating_mul(pools)
@@ -359,7 +365,7 @@ impl PgCount {
     }
 }
 
-/// One pool with this many groups, 32,767 at most.
+/// Builds the count for a cluster with a single pool of this many placement groups, at most 32,767.
 impl From<u16> for PgCount {
     fn from(groups: u16) -> Self {
         Self(groups.min(!Self::POOLED))
@@ -371,17 +377,17 @@ impl From<u16> for PgCount {
 pub struct Copies {
     /// In-sync members that a group should have.
     pub replicas: u8,
-    /// With fewer in-sync members, writes wait (R42).
+    /// Minimum number of in-sync members for writes. With fewer members, writes wait (R42).
     pub min_in_sync: u8,
 }
 
 impl Copies {
-    /// Most copies that a pool can ask for.
+    /// Maximum number of copies that a pool's data can have.
     pub const REPLICAS_MAX: u8 = 5;
 
-    /// The pool whose files have these copies. Each valid pair has its own pool, so that no table
-    /// is needed. `None`: `min_in_sync` is zero, above `replicas` or above four, or `replicas` is
-    /// above [`Self::REPLICAS_MAX`].
+    /// Returns the pool for files with this replication setting. Each valid setting has its own
+    /// fixed pool, so that no table is needed. `None`: `min_in_sync` is zero, above `replicas` or
+    /// above four, or `replicas` is above [`Self::REPLICAS_MAX`].
     pub const fn pool(self) -> Option<u16> {
         let (replicas, least) = (self.replicas as u16, self.min_in_sync as u16);
         if least == 0 || least > replicas || self.replicas > Self::REPLICAS_MAX {
@@ -393,8 +399,8 @@ impl Copies {
         }
     }
 
-    /// The copies of a pool. `None` for pool 0, which uses the cluster's own setting
-    /// (`--replicas`), and for numbers that are no pool.
+    /// Returns the replication setting of a pool. `None` for pool 0, which uses the cluster's
+    /// default (`--replicas`), and for invalid pool numbers.
     pub fn of_pool(pool: u16) -> Option<Self> {
         if pool == PgCount::MEMORY_POOL {
             return Some(Self { replicas: 1, min_in_sync: 1 });
@@ -421,8 +427,8 @@ impl PgId {
     }
 }
 
-/// A request of a client, as log lines and errors of all servers and clients name it:
-/// `SESSION-SEQUENCE`. A session counts its writes and its changes of metadata separately.
+/// Identifies a client's request in the logs and errors of all servers and clients, as
+/// `SESSION-SEQUENCE`. A session numbers its writes and its metadata changes separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestId(pub SessionId, pub Sequence);
 
@@ -430,7 +436,8 @@ impl RequestId {
     /// The target of the log lines that follow each request: `EBB_LOG=request=debug`.
     pub const LOG: &str = "request";
 
-    /// Reads and queries have no sequence number, so their id is `SESSION-0`.
+    /// Returns the request id of a read or a query. These have no sequence number, so the id is
+    /// `SESSION-0`.
     pub fn of_read(session: SessionId) -> Self {
         Self(session, Sequence(0))
     }

@@ -27,8 +27,8 @@ pub enum NodeState {
     Active,
     /// The node's groups are being moved away.
     Draining,
-    /// The node acknowledged an epoch without groups, and reported no dirty data and no pins. It
-    /// never returns.
+    /// The node has left the cluster for good. Before that, it acknowledged a cluster map in which
+    /// it has no placement group, and reported no dirty data and no pins.
     Gone,
     /// The node was told to stop. Its groups are moved away, even if the cluster then has too few
     /// nodes (PROTOCOL R136).
@@ -57,15 +57,15 @@ impl NodeState {
 pub struct NodeInfo {
     /// The node.
     pub id: NodeId,
-    /// Random identity of its store; a wiped disk gets a new one.
+    /// The random identity of the node's store. A wiped disk gets a new identity.
     pub store: u128,
-    /// Its state.
+    /// Whether the node is joining, active or leaving.
     pub state: NodeState,
     /// Host name or address clients connect to.
     pub host: String,
     /// One port per core.
     pub ports: Vec<u16>,
-    /// Bytes of its device that may hold chunks.
+    /// Bytes of the node's device that may hold chunks.
     pub capacity_bytes: u64,
 }
 
@@ -73,17 +73,19 @@ pub struct NodeInfo {
 /// never changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Medium {
-    /// The data survives a reboot.
+    /// The node stores data on a device, so the data survives a reboot.
     Device,
-    /// The data is lost with a reboot. Such a node has only files of jobs (PROTOCOL R92).
+    /// The node keeps data in memory, so a reboot loses the data. A memory node holds only files of
+    /// jobs (PROTOCOL R92).
     Memory,
 }
 
 impl Medium {
-    /// The upper half of the identity of a store in memory.
+    /// The upper 64 bits of the identity of every store in memory. They distinguish memory nodes
+    /// from nodes with devices.
     const MARK: u128 = u64::from_be_bytes(*b"inmemory") as u128;
 
-    /// The identity of a new store, from 128 random bits.
+    /// Builds the identity of a new store on this medium from 128 random bits.
     pub const fn new_store(self, random: u128) -> u128 {
         match self {
             Self::Device => random,
@@ -118,7 +120,7 @@ impl NodeInfo {
 pub struct CoreRef {
     /// The node.
     pub node: NodeId,
-    /// The core on it.
+    /// The core's index on the node.
     pub core: CoreId,
 }
 
@@ -136,7 +138,7 @@ pub struct CoreRef {
     serde::Deserialize,
 )]
 pub struct PgEntry {
-    /// Grows with every change of the group's members.
+    /// The placement group's epoch, which grows with every change of the members.
     pub epoch: PgEpoch,
     /// The in-sync members in order; the first is the primary. Empty: the group has no member
     /// (after `ebb scale 0`).
@@ -144,16 +146,17 @@ pub struct PgEntry {
     /// Cores that are becoming members: they get every mutation, but don't count as in-sync yet
     /// (R47).
     pub syncing: Vec<CoreRef>,
-    /// The map version in which the current primary took over. It refuses grants that were issued
-    /// under an older one.
+    /// The version of the cluster map in which the current primary took over. The primary refuses
+    /// grants that were issued under an older version.
     pub since_map_version: MapVersion,
     /// The group is moving to other members: its primary refuses writes.
     pub moving: bool,
-    /// The last epoch in which the group got a new primary that lacks the deduplication windows
-    /// (PROTOCOL R24, R27). For an unanswered write of an older epoch, it is unknown whether it was
-    /// applied.
+    /// The last epoch in which the placement group got a primary that lacks the earlier write
+    /// deduplication entries (PROTOCOL R24, R27). That primary can't tell whether an unanswered
+    /// write of an older epoch was applied.
     pub windows_since: PgEpoch,
-    /// With fewer in-sync members, writes are refused with `Busy` (R42). 0 and 1 have no effect.
+    /// Minimum number of in-sync members for writes. With fewer members, writes are refused with
+    /// `Busy` (R42). The values 0 and 1 have no effect.
     pub min_in_sync: u8,
 }
 
@@ -186,7 +189,7 @@ impl PgEntry {
     serde::Deserialize,
 )]
 pub struct ClusterMap {
-    /// Grows with every change.
+    /// The cluster map's version, which grows with every change.
     pub version: MapVersion,
     /// The cluster.
     pub cluster: ClusterId,
@@ -194,7 +197,8 @@ pub struct ClusterMap {
     pub incarnation: Incarnation,
     /// All nodes that are not gone.
     pub nodes: Vec<NodeInfo>,
-    /// Groups of each pool. 0: there is one pool with all groups. Fixed at format time.
+    /// Number of placement groups in each pool, fixed when the cluster is formatted. 0: one pool
+    /// has all groups.
     pub per_pool: u16,
     /// The placement groups, pool by pool, up to the last pool that a directory asked for. Unused
     /// pools in between have groups without members, which [`Self::groups`] skips.
@@ -202,7 +206,7 @@ pub struct ClusterMap {
 }
 
 impl ClusterMap {
-    /// How files are distributed over groups.
+    /// Returns the number of placement groups and pools, which determines the group of each stripe.
     pub fn pg_count(&self) -> PgCount {
         match self.per_pool {
             1..=PgCount::PER_POOL_MAX => PgCount::new(self.per_pool),
@@ -228,10 +232,12 @@ impl ClusterMap {
         let all = self.pgs.iter().take(usize::from(u16::MAX)).enumerate();
         all.map(|(i, entry)| (PgId(i as u16), entry)).filter(|(pg, _)| self.in_use(*pg))
     }
-    /// The copies that the group's pool asks for; `None`: the cluster's own setting applies.
+    /// Returns the replication setting of the placement group's pool. `None`: the cluster's default
+    /// applies.
     pub fn copies(&self, pg: PgId) -> Option<Copies> {
         match (pg.0.checked_div(self.per_pool)?, self.group(pg).map(|e| e.min_in_sync)) {
-            // Before wire version 21 this pool stood for five copies. Such a cluster keeps them.
+            // Before wire version 21, the number of today's memory pool meant five copies. A
+            // cluster from that time keeps its five copies.
             (PgCount::MEMORY_POOL, Some(5)) => Some(Copies { replicas: 5, min_in_sync: 5 }),
             (pool, _) => Copies::of_pool(pool),
         }
@@ -240,12 +246,12 @@ impl ClusterMap {
     pub fn is_for_memory(&self, pg: PgId) -> bool {
         pg.0.checked_div(self.per_pool) == Some(PgCount::MEMORY_POOL) && self.replicas(pg, 0) == 1
     }
-    /// Whether this is a memory node.
+    /// Whether the node keeps its data in memory instead of on a device.
     pub fn is_in_memory(&self, node: NodeId) -> bool {
         self.node(node).is_some_and(|n| n.medium() == Medium::Memory)
     }
-    /// In-sync members that a group should have: the number that its pool asks for, or else `own`,
-    /// the cluster's setting.
+    /// Returns the number of in-sync members that a placement group should have: the setting of the
+    /// group's pool, or else the cluster's default `own`.
     pub fn replicas(&self, pg: PgId, own: u8) -> u8 {
         self.copies(pg).map_or(own, |copies| copies.replicas)
     }

@@ -12,12 +12,12 @@ use crate::ids::*;
 use crate::map::CoreRef;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Blocks of one [`Ship::Stage`] at most.
+/// Maximum number of blocks in one [`Ship::Stage`] message.
 pub const STAGE_BLOCKS_MAX: usize = 256;
-/// Limit of the chunks that one [`Ship::Inode`] lists.
+/// Maximum number of chunks that one [`Ship::Inode`] message lists.
 pub const CHUNKS_NAMED_MAX: usize = 16_384;
 
-/// A mutation and its position in the stream.
+/// One message of the replication stream from a placement group's primary to another member.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct Shipped {
     /// The group.
@@ -26,30 +26,34 @@ pub struct Shipped {
     pub epoch: PgEpoch,
     /// The version of the map in which the sender is primary.
     pub map_version: MapVersion,
-    /// Number of the stream, chosen by the primary; each begins with [`Ship::Begin`].
+    /// The number of the replication stream, chosen by the primary. Each stream begins with
+    /// [`Ship::Begin`].
     pub stream: u64,
-    /// Position in the stream, from 0.
+    /// The message's position in the replication stream, from 0.
     pub position: u64,
     /// The mutation.
     pub ship: Ship,
 }
 
-/// A mutation that the primary ships to another member, or a step of a copy.
+/// The content of a replication message: a mutation, or a step in copying a whole placement group
+/// to a member.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum Ship {
     /// Starts a copy of the group. From here on the member records which inodes and chunks the copy
     /// includes.
     Begin,
-    /// At most a page of deduplication window entries. During a copy the member keeps each entry in
-    /// memory until it gets the last list of the entry's chunk, a [`Ship::Inode`] that omits the
-    /// chunk, or [`Ship::End`]. Outside of a copy this is `Control::TakeWindows`.
+    /// A page of write deduplication entries. During the copy of a placement group, the member
+    /// keeps each entry in memory until it gets the last extent list of the entry's chunk, a
+    /// [`Ship::Inode`] that omits the chunk, or [`Ship::End`]. Outside of a copy, the message
+    /// replicates `Control::TakeWindows`.
     Windows(Vec<WindowEntry>),
-    /// The next inode of the copy, with those of its chunks in the group that have dirty or pinned
-    /// data. In all other chunks the member drops such data, and replaces the window entries by
-    /// those that it was sent. The flag says that another `Inode` with further chunks of this inode
-    /// follows.
+    /// Starts the copy of an inode, and lists the inode's chunks in this placement group that have
+    /// dirty or pinned data. In the inode's other chunks, the member drops dirty and pinned data,
+    /// and replaces its write deduplication entries by those that it was sent. The flag says that
+    /// another `Inode` message with more chunks of this inode follows.
     Inode(InodeId, Vec<ChunkIndex>, bool),
-    /// Blocks for the next [`Ship::Chunk`] of this chunk: a checksum each, in the payload's order.
+    /// Transfers data blocks of a chunk. The member stages the blocks until the next
+    /// [`Ship::Chunk`] of this chunk says where they belong.
     Stage {
         /// The inode.
         inode: InodeId,
@@ -60,35 +64,35 @@ pub enum Ship {
     },
     /// One extent list of a chunk at the primary. It replaces the member's list.
     Chunk(CopiedList),
-    /// State of an inode in this group that stays when its chunks are gone. Sent after the chunks;
-    /// it ends the copy of this inode.
+    /// The inode's state in this placement group that belongs to no chunk. Sent after the chunks,
+    /// and ends the copy of the inode.
     Scope(CopiedScope),
     /// Ends the copy: the member drops everything that the copy did not include.
     End,
-    /// A write of whole blocks, merged by the primary.
+    /// A client's write, which the primary has extended to whole blocks.
     Write(ShippedWrite),
-    /// See `Control::Seal`.
+    /// Seals a generation of an inode, as `Control::Seal` does.
     Seal(InodeId, Generation),
-    /// See `Control::FlushDone`.
+    /// Reports a committed flush, as `Control::FlushDone` does.
     FlushDone(FlushDone),
-    /// See `Control::FlushAborted`.
+    /// Reports an aborted flush, as `Control::FlushAborted` does.
     FlushAborted(InodeId, Generation),
-    /// A newer layout.
+    /// Installs a newer layout of a file.
     Layout {
         /// The inode.
         inode: InodeId,
         /// Version of the layout.
         version: LayoutVersion,
-        /// Content of the layout.
+        /// The content id in the new layout.
         content: ContentId,
-        /// Valid bytes of the object.
+        /// Number of bytes of the S3 object that belong to the file.
         valid_bytes: u64,
         /// The layout's pending truncates.
         truncates: Vec<PendingTruncate>,
     },
     /// The inode was deleted.
     Drop(InodeId),
-    /// See `Control::Freeze`.
+    /// Makes the placement group refuse writes in this epoch, as `Control::Freeze` does.
     Freeze(PgEpoch),
 }
 
@@ -99,7 +103,8 @@ pub struct ShippedWrite {
     pub inode: InodeId,
     /// The chunk.
     pub chunk: ChunkIndex,
-    /// First byte that the client wrote; the payload starts at the block that contains it.
+    /// The offset in the chunk of the first byte that the client wrote. The payload starts at the
+    /// block that contains this byte.
     pub offset: u32,
     /// Bytes that the client wrote.
     pub len: u32,
@@ -109,14 +114,14 @@ pub struct ShippedWrite {
     pub session: SessionId,
     /// Sequence of the write.
     pub sequence: Sequence,
-    /// The session has the replies to all sequences below this one.
+    /// The client has the replies to all its writes with a lower sequence number than this.
     pub answered_below: Sequence,
     /// One CRC-32C per block.
     pub crcs: Vec<u32>,
 }
 
 impl ShippedWrite {
-    /// The write's window entry.
+    /// Builds the deduplication entry by which a member recognises a retry of this write.
     pub fn entry(&self) -> WindowEntry {
         WindowEntry {
             session: self.session,
@@ -129,16 +134,18 @@ impl ShippedWrite {
     }
 }
 
-/// Dirty blocks of a chunk, or the pins of a sealed generation.
+/// An extent list of a chunk that is copied to another member: the chunk's dirty blocks, or the
+/// blocks pinned for a sealed generation.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct CopiedList {
     /// The inode.
     pub inode: InodeId,
     /// The chunk.
     pub chunk: ChunkIndex,
-    /// The sealed generation of these pins; `None`: the current data.
+    /// The sealed generation for which the blocks are pinned. `None`: the list has the chunk's
+    /// current data.
     pub pin: Option<Generation>,
-    /// Sorted, not overlapping.
+    /// The extents, sorted and without overlaps.
     pub extents: Vec<CopiedExtent>,
     /// This is the last list of the chunk. The member frees staged blocks that no list uses, and
     /// drops pins of generations that were not named.
@@ -148,18 +155,19 @@ pub struct CopiedList {
     pub last: bool,
 }
 
-/// Blocks of a chunk, and the staged blocks that hold their data.
+/// A range of blocks in a chunk, and where its data is among the blocks that [`Ship::Stage`]
+/// transferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct CopiedExtent {
-    /// First block of the chunk.
+    /// The index of the extent's first block within the chunk.
     pub first: u16,
-    /// Blocks.
+    /// Number of blocks in the extent.
     pub blocks: u16,
     /// Valid bytes of the last block.
     pub tail: u16,
     /// The generation under which the blocks were written.
     pub generation: Generation,
-    /// Number of the first staged block.
+    /// The index of the extent's first block among those that [`Ship::Stage`] transferred.
     pub staged: u16,
 }
 
@@ -175,14 +183,14 @@ pub struct CopiedScope {
     pub layout: LayoutVersion,
     /// The newest content id.
     pub content: ContentId,
-    /// Sealed generations and their high-water marks.
+    /// Each sealed generation, with the highest end offset written up to that generation.
     pub seals: Vec<(Generation, u64)>,
-    /// High-water marks of unflushed generations.
+    /// Each unflushed generation, with the highest end offset written in that generation.
     pub marks: Vec<(Generation, u64)>,
 }
 
-/// Limit of the membership requests of each kind in one heartbeat. The others follow in later
-/// heartbeats.
+/// Maximum number of membership requests of each kind in one heartbeat. Further requests follow in
+/// later heartbeats.
 pub const MEMBERSHIP_REQUESTS_MAX: usize = 1024;
 
 /// Membership changes that a node's cores request, as primaries of their groups. Each heartbeat
@@ -191,13 +199,14 @@ pub const MEMBERSHIP_REQUESTS_MAX: usize = 1024;
 /// request's epoch (R43).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct MembershipRequests {
-    /// Syncing members that acknowledged the end mark of a copy and every mutation since. They
-    /// should become in-sync, as the last in the order (R47). The primary already needs their acks.
+    /// Syncing members that should become in-sync, last in the member order (R47). They have
+    /// acknowledged the end of the copy and every mutation since, and the primary already waits for
+    /// their acknowledgements.
     pub in_sync: Vec<MembershipRequest>,
-    /// Members that should be removed: the primary needs their acks but can't reach them, or they
-    /// have long lacked space and the group can do without them (R56). The metadata plane removes
-    /// them, unless it finds that the primary itself is cut off. Until that decision, the primary
-    /// acknowledges nothing.
+    /// Members that should be removed: the primary needs their acknowledgements but can't reach
+    /// them, or they have long lacked space and the placement group can do without them (R56). The
+    /// metadata plane removes these members, unless it finds that the primary itself is cut off.
+    /// Until that decision, the primary acknowledges no write.
     pub unreachable: Vec<MembershipRequest>,
     /// Cores that request a new primary term in all their groups, so that they can forget the
     /// minimum generations of files without data (R96). Each request is valid for the map version

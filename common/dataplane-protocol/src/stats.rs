@@ -4,11 +4,12 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// A disk is slow if its syncs take this long. A sync of an NVMe device takes about 1 ms.
 pub const SLOW_SYNC_MS: u64 = 100;
-/// The median is taken over this many recent syncs.
+/// Number of recent syncs whose durations are kept for the median.
 const SYNCS_KEPT: usize = 9;
-/// Fewer syncs than this say nothing about a disk.
+/// Minimum number of recent syncs for a meaningful median. With fewer syncs, the median is reported
+/// as 0.
 const SYNCS_MIN: usize = 3;
-/// Older syncs don't count.
+/// Maximum age of a sync that counts for the median, in ms.
 const SYNC_AGE_MAX_MS: u64 = 30_000;
 /// A sync that is still running after this time is reported instead of the median.
 const STUCK_SYNC_MS: u64 = 5_000;
@@ -72,23 +73,23 @@ impl S3Requests {
 /// Measures the duration of one disk's syncs, one sync at a time.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SyncTimes {
-    /// Syncs that have ended.
+    /// Number of completed syncs.
     pub count: u64,
-    /// Their time, summed, in ms.
+    /// Total duration of the completed syncs, in ms.
     pub total_ms: u64,
     /// When the sync in progress began.
     begun_ms: Option<u64>,
-    /// The end and the duration of the last syncs.
+    /// The most recent syncs, as (end time, duration) in ms.
     last: [Option<(u64, u64)>; SYNCS_KEPT],
 }
 
 impl SyncTimes {
-    /// A sync begins.
+    /// Records the start of a sync.
     pub fn begin(&mut self, now_ms: u64) {
         self.begun_ms = Some(now_ms);
     }
 
-    /// The sync in progress has ended.
+    /// Records the end of the sync in progress.
     pub fn end(&mut self, now_ms: u64) {
         let Some(begun_ms) = self.begun_ms.take() else { return };
         let took_ms = now_ms.saturating_sub(begun_ms);

@@ -10,14 +10,15 @@ pub enum Status {
     BadRequest = 1,
     /// The peer didn't prove that it has the key, or the grant is forged. Refused and counted.
     Forbidden = 2,
-    /// The core has no grant for (inode, session, generation) with this layout: present a grant,
-    /// and retry.
+    /// The core has no grant that matches the request's inode, session, generation and layout. The
+    /// client sends its grant, and retries.
     NeedGrant = 3,
     /// The core knows a newer layout of the inode: fetch a fresh grant from the metadata plane.
     StaleLayout = 4,
-    /// The generation is sealed or truncated: fetch a fresh grant.
+    /// A flush or a truncate has ended the write's generation. The client fetches a new grant.
     StaleGeneration = 5,
-    /// Another epoch or another primary: fetch the cluster map.
+    /// The placement group has another epoch or another primary than the request assumes. The
+    /// client fetches the cluster map.
     StaleEpoch = 6,
     /// The core has no live lease for the group: wait `retry_after_ms`.
     NoLease = 7,
@@ -43,10 +44,11 @@ pub enum Status {
     NotLeader = 16,
     /// The checksum of a received payload does not match: send again.
     Corrupt = 17,
-    /// The session said earlier that it has the reply to this write: the write is refused. No
-    /// caller should be waiting for it.
+    /// The write is a late duplicate, and is refused: the client has already confirmed that it got
+    /// the reply. No caller should be waiting for this status.
     Answered = 18,
-    /// The clean data that another node's core asked for isn't here: that core reads it from S3.
+    /// This core doesn't have the clean data that another node's core asked for. The caller reads
+    /// the data from S3.
     NotHere = 19,
     /// S3 refuses to read the object: a permission or the object's encryption key is missing.
     S3Refused = 20,

@@ -10,25 +10,27 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use sha2::{Digest, Sha256};
 
-/// Limit of the text of a token's claims. It fits into a handshake, and into an HTTP header.
+/// Maximum length of the text of a token's claims, in bytes. Chosen so that the claims fit into a
+/// handshake and into an HTTP header.
 pub const CLAIMS_BYTES_MAX: usize = 2048;
-/// Limit of a user's name, in bytes.
+/// Maximum length of a user's name, in bytes.
 pub const USER_BYTES_MAX: usize = 64;
-/// A token's text begins with its format.
+/// The prefix of a token's text, which names the format version.
 const PREFIX: &str = "ebb1.";
 /// The prefix of an S3 access key that encodes a token's claims.
 const ACCESS_KEY_PREFIX: &str = "EBB1";
 
-/// Why a text is no token.
+/// The reason why a text is not a valid token.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadToken {
     /// The text doesn't have the form of a token.
     #[error("this is no token, or a part of it is missing: `ebb token create` prints one")]
     Form,
-    /// A caveat that this program can't enforce.
+    /// The token has a restriction that this version of the program doesn't know, and so can't
+    /// enforce.
     #[error("the token has a caveat that this version of ebb doesn't know")]
     UnknownCaveat,
-    /// More than [`CLAIMS_BYTES_MAX`].
+    /// The token's claims are longer than [`CLAIMS_BYTES_MAX`].
     #[error("a token's user and caveats have {CLAIMS_BYTES_MAX} bytes at most")]
     TooLong,
 }
@@ -45,14 +47,14 @@ pub fn is_volume_path(path: &str) -> bool {
     path.split('/').all(is_name) && !path.contains(char::is_control)
 }
 
-/// A restriction. All caveats of a token hold together.
+/// A restriction of a token. If a token has several, all of them apply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caveat {
-    /// Only the volumes with these paths ([`is_volume_path`]).
+    /// The token may use only the volumes with these paths ([`is_volume_path`]).
     Volumes(Vec<String>),
-    /// No changes.
+    /// The token may change nothing.
     ReadOnly,
-    /// Only before this time, in seconds since 1970.
+    /// The token expires at this time, in seconds since 1970.
     Until(u64),
 }
 
@@ -89,7 +91,7 @@ pub struct Claims {
     pub user: String,
     /// The user's epoch when the token was made. Revoking the user's tokens begins a new epoch.
     pub epoch: u64,
-    /// In the order in which they were added.
+    /// The token's restrictions, in the order in which they were added.
     pub caveats: Vec<Caveat>,
 }
 
@@ -98,7 +100,7 @@ impl Claims {
         format!("{} {}", self.user, self.epoch)
     }
 
-    /// One line for user and epoch, and one for each caveat.
+    /// Formats the claims as text: one line for user and epoch, and one line for each caveat.
     pub fn text(&self) -> String {
         self.caveats.iter().fold(self.first_line(), |text, c| text + "\n" + &c.text())
     }
@@ -126,7 +128,7 @@ impl Claims {
         format!("{ACCESS_KEY_PREFIX}{}", BASE64.encode(self.text()))
     }
 
-    /// The reverse of [`Self::access_key`].
+    /// Parses the claims from an S3 access key: the reverse of [`Self::access_key`].
     pub fn of_access_key(access_key: &str) -> Result<Self, BadToken> {
         Self::of_base64(access_key.strip_prefix(ACCESS_KEY_PREFIX).ok_or(BadToken::Form)?)
     }
@@ -143,8 +145,8 @@ impl Claims {
         self.caveats.iter().map(end).min().unwrap_or(u64::MAX)
     }
 
-    /// A hash of the claims without their expiry time. So a token and its renewal have the same
-    /// principal (R117).
+    /// Returns an identity that a token shares with its renewals: a hash of the claims without
+    /// their expiry time (R117).
     pub fn principal(&self) -> u128 {
         let mut lasting = self.clone();
         lasting.caveats.retain(|c| !matches!(c, Caveat::Until(_)));
@@ -179,15 +181,16 @@ impl Token {
         Self { claims, secret, server }
     }
 
-    /// Adds a caveat. Needs no server.
+    /// Restricts the token by one more caveat. Any holder can do so, without a server.
     pub fn narrow(mut self, caveat: Caveat) -> Result<Self, BadToken> {
         self.secret = caveat.sign(self.secret);
         self.claims.caveats.push(caveat);
-        // A path with a line break would be read as other caveats.
+        // Refuse claims that don't survive formatting and parsing: a path with a line break would
+        // be read as further caveats.
         (Claims::of_text(&self.claims.text())? == self.claims).then_some(self).ok_or(BadToken::Form)
     }
 
-    /// Its claims.
+    /// Returns the token's public part: user, epoch and caveats.
     pub fn claims(&self) -> &Claims {
         &self.claims
     }
@@ -197,18 +200,19 @@ impl Token {
         self.secret
     }
 
-    /// The servers' public key.
+    /// Returns the public key with which the cluster's servers authenticate in TLS.
     pub fn server(&self) -> [u8; 32] {
         self.server
     }
 
-    /// The text that users keep secret: one word of letters, digits, `.`, `-` and `_`.
+    /// Formats the whole token, including its secret, as one word of letters, digits, `.`, `-` and
+    /// `_`.
     pub fn text(&self) -> String {
         let keys = BASE64.encode([self.secret, self.server].concat());
         format!("{PREFIX}{}.{keys}", BASE64.encode(self.claims.text()))
     }
 
-    /// The reverse of [`Self::text`]. Ignores white space around it.
+    /// Parses a token: the reverse of [`Self::text`]. Ignores surrounding white space.
     pub fn of_text(text: &str) -> Result<Self, BadToken> {
         let parts = text.trim().strip_prefix(PREFIX).and_then(|rest| rest.split_once('.'));
         let (claims, keys) = parts.ok_or(BadToken::Form)?;

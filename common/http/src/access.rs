@@ -38,8 +38,9 @@ impl S3Access for Signed {
     }
 }
 
-/// An `x-amz-` header that the signature doesn't cover. A request may have several lists of signed
-/// headers, of which s3s has checked one. So the header must be in all of them.
+/// Finds an `x-amz-` header that the request's signature doesn't cover. A request may have several
+/// lists of signed headers, and the s3s library has checked only one list. So a header counts as
+/// signed only if it is in all lists.
 fn unsigned_header<'h>(query: &str, headers: &'h HeaderMap) -> Option<&'h str> {
     let in_query = form_urlencoded::parse(query.as_bytes());
     let in_query = in_query.filter(|(name, _)| name == "X-Amz-SignedHeaders");
@@ -50,13 +51,14 @@ fn unsigned_header<'h>(query: &str, headers: &'h HeaderMap) -> Option<&'h str> {
         lists.extend(rests.filter_map(|rest| rest.split(',').next()).map(str::to_owned));
     }
     let is_signed = |name: &str| lists.iter().all(|list| list.split(';').any(|n| n == name));
-    // The hash of the body is a part of the signed text, or only makes the checks stricter.
+    // `x-amz-content-sha256` needn't be in the list: the body's hash is part of the signed text
+    // anyway, or only makes the checks stricter.
     let matters = |name: &str| name.starts_with("x-amz-") && name != "x-amz-content-sha256";
     headers.keys().map(|name| name.as_str()).find(|name| matters(name) && !is_signed(name))
 }
 
-/// Whether a request is an upload by an HTML form. s3s would read its whole file into memory, even
-/// if it has no signature.
+/// Whether a request is an upload from an HTML form. The s3s library would read the whole file of
+/// such a request into memory, even without a signature.
 pub fn is_form(method: &Method, headers: &HeaderMap) -> bool {
     let names_form = |text: &[u8]| text.to_ascii_lowercase().starts_with(b"multipart/form-data");
     let mut types = headers.get_all(CONTENT_TYPE).into_iter();

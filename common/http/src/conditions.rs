@@ -17,7 +17,8 @@ fn matches(condition: &ETagCondition, etag: &str) -> bool {
     }
 }
 
-/// For PUT, Complete, DELETE and the destination of a Copy. `current` is the object's etag.
+/// Checks If-Match and If-None-Match for a PUT, a CompleteMultipartUpload, a DELETE or the
+/// destination of a copy. `current` is the existing object's etag, if there is an object.
 pub fn check_write(
     current: Option<&str>,
     if_match: Option<&ETagCondition>,
@@ -48,10 +49,11 @@ pub struct ReadConditions<'a> {
 }
 
 impl ReadConditions<'_> {
-    /// `stale` is the error for a failed If-None-Match or If-Modified-Since: 304 for a read, 412
-    /// for a copy. The order of precedence is that of RFC 9110.
+    /// Checks the conditions against an object's etag and modification time, in the order of RFC
+    /// 9110. `stale` is the error for a failed If-None-Match or If-Modified-Since: 304 for a read,
+    /// 412 for a copy.
     pub fn check(&self, etag: &str, modified_ns: i64, stale: S3ErrorCode) -> S3Result<()> {
-        // HTTP dates have whole seconds.
+        // Compares whole seconds, because HTTP dates have no fractions.
         let modified = modified_ns.div_euclid(1_000_000_000);
         let seconds = |t: &Timestamp| OffsetDateTime::from(t.clone()).unix_timestamp();
         if let Some(wanted) = self.if_match {

@@ -1,9 +1,10 @@
-//! The connections of an HTTP port, for the embedded server and for the gateway.
+//! Accepts and limits the connections of an HTTP port.
 //!
-//! A port has a limit of connections. For a further one, the oldest connection without a correctly
-//! signed request is closed (R83). If these have less than a quarter of the port, it is the one
-//! that has had no request for longest: a new connection needs time for its first request. If all
-//! are busy, the further one waits.
+//! A port has a maximum number of connections. To admit another, the port closes the oldest
+//! connection that has sent no correctly signed request (R83). If such connections are fewer than a
+//! quarter of the maximum, the port closes the longest idle connection instead, because a new
+//! connection needs time for its first request. If all connections are busy, the new connection
+//! waits.
 
 use std::{
     collections::BTreeMap,
@@ -38,54 +39,59 @@ use tokio::{
 
 use crate::access::OnProof;
 
-/// Size of one read from a connection, and so of the largest piece of a received body.
+/// Maximum number of bytes in one read from a connection, and so in one piece of a received body.
 const READ_BYTES_MAX: usize = 128 * 1024;
-/// Limit of a request's line and headers, which are read before any proof. S3 allows 8 KiB of
-/// headers.
+/// Maximum size in bytes of a request's line and headers, which are read before the client is
+/// authenticated. S3 allows 8 KiB of headers.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 /// An idle connection is closed after this time. Clients close theirs earlier (the AWS SDK after 90
 /// s), so a request seldom meets a connection that is being closed.
 const IDLE: Duration = Duration::from_secs(300);
-/// A connection is closed if its client takes nothing of a reply for this time.
+/// A connection is closed if its client reads no byte of a reply for this time.
 const STALL: Duration = Duration::from_secs(60);
-/// Time for the rest of its last reply, for a connection that must make room.
+/// Time that a connection gets to finish its last reply, when it is closed to admit a new
+/// connection.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Connections that get this time at once. Each delays the next accept.
+/// Maximum number of evicted connections that may be finishing their last reply at the same time.
+/// Each of them delays the next accept.
 const LEAVING_MAX: usize = 4;
 /// How long a shutdown waits for requests in progress.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
-/// The pause after a failed accept, for example without file descriptors, and between two checks for
-/// a free connection.
+/// The pause after a failed accept, for example for lack of file descriptors. Also the pause
+/// between two checks for a free connection slot.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Answers a request.
+/// The function with which a server answers each HTTP request.
 pub type Answer = Box<
     dyn Fn(hyper::Request<Incoming>) -> BoxFuture<'static, Result<HttpResponse, HttpError>>
         + Send
         + Sync,
 >;
 
-/// What a port does.
+/// The settings of an HTTP port: request handler, connection limit and TLS.
 pub struct Port {
-    /// Each request has the extensions [`OnProof`] and `SocketAddr`, its client's.
+    /// The request handler. Each request has two extensions: [`OnProof`], and the client's
+    /// `SocketAddr`.
     pub answer: Answer,
     pub connections_max: usize,
-    /// Gives the configuration for a new connection. `None`: plain HTTP.
+    /// Returns the TLS configuration for a new connection. `None`: the port serves plain HTTP.
     pub tls: Option<Box<dyn Fn() -> Arc<rustls::ServerConfig> + Send + Sync>>,
 }
 
-/// The connections that may have to make room.
+/// The connections that the port may close to admit a new connection.
 #[derive(Default)]
 struct Spare {
     last: u64,
-    /// The unauthenticated connections, and the idle ones that had a signed request. Each by age.
+    /// Two queues, oldest first: unauthenticated connections, and authenticated connections that
+    /// are idle. Notifying an entry closes its connection.
     seats: [BTreeMap<u64, Arc<Notify>>; 2],
-    /// Each connection that finishes a reply before it makes room has a clone.
+    /// Counts, by its clones, the evicted connections that are still finishing a reply.
     leaving: Arc<()>,
 }
 
 impl Spare {
-    /// Takes the connection that makes room in a port of this size.
+    /// Picks the connection to close in a port with at most `size` connections, and removes it from
+    /// its queue.
     fn take(&mut self, size: usize) -> Option<Arc<Notify>> {
         let [unauthenticated, idle] = &mut self.seats;
         let seats = if unauthenticated.len() * 4 >= size || idle.is_empty() {
@@ -97,11 +103,12 @@ impl Spare {
     }
 }
 
-/// One connection's place among the others.
+/// One connection's entry in the queues of connections that the port may close.
 struct Seat {
     spare: Arc<Mutex<Spare>>,
     leave: Arc<Notify>,
-    /// Whether it had a signed request, and its number in [`Spare`] if it is there.
+    /// Whether the connection has sent a signed request, and its key in a queue of [`Spare`] while
+    /// it is queued.
     state: Mutex<(bool, Option<u64>)>,
 }
 
@@ -110,7 +117,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Seat {
-    /// Takes the connection out of the spare ones, until [`Self::idles`].
+    /// Marks the connection as authenticated and busy, so that the port won't close it until
+    /// [`Self::idles`] is called.
     fn proves(&self) {
         let mut state = lock(&self.state);
         if let (was_proved, Some(number)) = std::mem::replace(&mut *state, (true, None)) {
@@ -136,7 +144,7 @@ impl Drop for Seat {
     }
 }
 
-/// The body of a reply. Its connection is idle when it is dropped.
+/// The body of a reply. Dropping the body marks its connection as idle.
 struct Reply(Body, Arc<Seat>);
 
 impl Drop for Reply {
@@ -213,9 +221,10 @@ pub async fn serve(listener: TcpListener, port: Port, mut stop: watch::Receiver<
     connections.shutdown().await;
 }
 
-/// Returns when the server must stop, or its handle was dropped.
+/// Returns when the server must stop, or when the sender of `stop` was dropped.
 async fn stopped(stop: &mut watch::Receiver<bool>) {
-    // Drops the guard of the value, which cannot be held across an await.
+    // Drops the watch channel's read guard at once, because the guard can't be held across an
+    // await.
     drop(stop.wait_for(|stop| *stop).await);
 }
 
@@ -227,7 +236,8 @@ async fn connection(
 ) -> io::Result<()> {
     use nix::sys::socket::{setsockopt, sockopt::TcpUserTimeout};
     stream.set_nodelay(true)?;
-    // Linux also applies this to a peer that keeps its window closed.
+    // TCP_USER_TIMEOUT also closes the connection of a client that stops reading, and so keeps its
+    // receive window closed.
     setsockopt(&stream, TcpUserTimeout, &(STALL.as_millis() as u32))?;
     let from = stream.peer_addr()?;
     let Some(tls) = &port.tls else { return requests(stream, from, seat, &port, stop).await };
@@ -275,8 +285,8 @@ async fn requests(
     tokio::time::timeout(timeout, connection).await?.map_err(io::Error::other)
 }
 
-/// Sets the date of a reply. hyper's own date header stops when the clock goes back. Clients would
-/// use that time in their signatures, and be refused.
+/// Sets a reply's `Date` header from the system clock. hyper's own `Date` stands still when the
+/// clock goes back. Clients would sign their requests with that wrong time, and be refused.
 fn dated(mut reply: HttpResponse) -> HttpResponse {
     let mut text = Vec::new();
     let now = Timestamp::from(std::time::SystemTime::now());
@@ -291,13 +301,14 @@ fn dated(mut reply: HttpResponse) -> HttpResponse {
 /// Counts the replies of a port, for its metrics.
 #[derive(Debug, Default)]
 pub struct Replies {
-    /// By the first digit of the status, from 2 to 5.
+    /// Number of replies in each status class, from 2xx to 5xx.
     classes: [AtomicU64; 4],
     waited_us: AtomicU64,
 }
 
 impl Replies {
-    /// Answers like `answer`, and counts. A connection that is closed instead counts as 5xx.
+    /// Wraps a request handler so that its replies are counted. A request that ends in a closed
+    /// connection counts as 5xx.
     pub fn count(self: &Arc<Self>, answer: Answer) -> Answer {
         let replies = Arc::clone(self);
         Box::new(move |request| {
@@ -313,12 +324,13 @@ impl Replies {
         })
     }
 
-    /// The name of each class of statuses, with its replies.
+    /// Returns each status class ("2xx" to "5xx") with its number of replies.
     pub fn by_class(&self) -> impl Iterator<Item = (&'static str, u64)> {
         ["2xx", "3xx", "4xx", "5xx"].into_iter().zip(self.classes.iter().map(|n| n.load(Relaxed)))
     }
 
-    /// The time from a request's head to that of its reply, summed.
+    /// Returns the total time from the arrival of a request's headers until the reply's headers
+    /// were ready, over all requests.
     pub fn waited(&self) -> Duration {
         Duration::from_micros(self.waited_us.load(Relaxed))
     }

@@ -25,49 +25,50 @@ pub const SHUTDOWN_LEASE: Duration = Duration::from_secs(10);
 pub enum AdminCall {
     /// Takes back the renames, deletes and changes of attributes that S3 refuses. Reply `Flushed`.
     Revert,
-    /// Stores a file in S3 if it is write-through, without waiting for other files (PROTOCOL R109).
-    /// Reply `Done`. Fails if S3 refuses the file or accepts no bytes for 60 s, and if the file has
-    /// lost its name in a conflict.
+    /// Stores one write-through file in S3, without waiting for other files (PROTOCOL R109). Reply
+    /// `Done`. The call fails if S3 refuses the file, if S3 accepts no bytes for 60 s, or if the
+    /// file was renamed because another program wrote its key.
     Store {
         /// The file.
         inode: InodeId,
     },
-    /// Status of the cluster. Reply [`AdminReply::Status`].
+    /// Asks for the status of the cluster. Reply [`AdminReply::Status`].
     Status,
     /// Sets the number of data nodes, and ends automatic sizing (`ebb scale N`); persisted. Reply
     /// `Done`.
     SetDesired {
-        /// Nodes.
+        /// The wanted number of data nodes.
         nodes: u32,
     },
     /// From now on the controller chooses the number of data nodes (`ebb scale auto`); persisted.
     /// Reply `Done`.
     Size(Sizing),
-    /// The number of nodes that the controller chose. Refused unless `Size` is in force: a person
-    /// may just have set a number. Reply `Done`.
+    /// Sets the number of data nodes to the controller's choice. Refused unless automatic sizing
+    /// (`Size`) is on, because an operator may just have set a number by hand. Reply `Done`.
     Resize {
-        /// Nodes.
+        /// The wanted number of data nodes.
         nodes: u32,
-        /// Why, for people.
+        /// The reason for the new number, as a text for operators.
         reason: String,
     },
-    /// The controller's warnings for operators; they replace its earlier ones. Reply `Done`.
+    /// Replaces the list of warnings that the controller shows to operators. Reply `Done`.
     Warn(Vec<String>),
-    /// Sets a node's state. `Gone` is refused unless the node has no group, and reported dirty =
-    /// pins = 0 after the epoch without it (I8). Reply `Done`.
+    /// Sets a data node's state. `Gone` is refused unless the node is in no placement group, and
+    /// has since reported that it has no dirty data and no pins (I8). Reply `Done`.
     SetNodeState {
         /// The node.
         node: NodeId,
-        /// The state.
+        /// The node's new state.
         state: NodeState,
     },
-    /// Moves a group by hand, for tests. If the wanted number of nodes isn't zero, the leader may
-    /// move the group again afterwards. The reply comes when the move has begun; the status shows
-    /// its progress. Reply `Done`.
+    /// Moves a placement group to other cores by hand, for tests. If the wanted number of nodes
+    /// isn't zero, the leader may move the group again afterwards. The reply comes when the move
+    /// has begun; the cluster status shows the progress. Reply `Done`.
     MovePg {
         /// The group.
         pg: PgId,
-        /// New members, primary first; empty: none.
+        /// The placement group's new members, primary first. An empty list leaves it without
+        /// members.
         to: Vec<CoreRef>,
     },
     /// Stores a subtree in S3. With `wait` the reply comes when all data that was dirty at the call
@@ -75,7 +76,7 @@ pub enum AdminCall {
     Flush {
         /// Root of the subtree.
         inode: InodeId,
-        /// Reply when the flush has ended.
+        /// Whether the reply waits for the end of the flush.
         wait: bool,
     },
     /// Drops clean cached data of a subtree. Reply `Done`.
@@ -92,10 +93,11 @@ pub enum AdminCall {
     /// [`AdminReply::Flushed`]. When nothing remains dirty, the caller sends `ConfirmShutdown`. The
     /// leader undoes a shutdown after [`SHUTDOWN_LEASE`] without either call.
     Shutdown {
-        /// Give up dirty data instead.
+        /// Whether to discard dirty data instead of flushing it.
         abandon: bool,
     },
-    /// Makes a shutdown final; then it is safe to stop. Refused if it was undone. Reply `Done`.
+    /// Makes a shutdown final, so that the servers can be stopped safely. Refused if the leader has
+    /// undone the shutdown meanwhile. Reply `Done`.
     ConfirmShutdown,
     /// Cancels `Shutdown`. Reply `Done`.
     Resume,
@@ -105,41 +107,45 @@ pub enum AdminCall {
     Abandon {
         /// The node.
         node: NodeId,
-        /// Give the data up.
+        /// Whether to discard the data. If false, the call only reports what would be lost.
         yes: bool,
     },
-    /// Removes a cut-off node without groups from the map: its store was wiped. Reply `Done`.
+    /// Removes a data node whose store was wiped from the cluster map. The node must have no lease
+    /// and be in no placement group. Reply `Done`.
     Forget {
         /// The node.
         node: NodeId,
     },
-    /// Reports that the store of a cut-off node no longer exists, so that files of jobs stop
-    /// waiting for the node (PROTOCOL R91). Reply `Done`.
+    /// Reports that the store of an unreachable data node no longer exists, so that files of jobs
+    /// stop waiting for that node (PROTOCOL R91). Reply `Done`.
     StoreLost {
         /// The node.
         node: NodeId,
     },
-    /// Starts a check of the namespace as it is now (`None`), or continues the check of this
-    /// number: replies when there are findings, or after a second. One check at a time; it ends if
-    /// no call continues it. Reply [`AdminReply::Check`].
+    /// Starts a consistency check of the namespace (`None`), or continues the check with this
+    /// number. The reply comes when there are findings, or after a second. Only one check runs at a
+    /// time, and it ends if no call continues it. Reply [`AdminReply::Check`].
     Check(Option<u64>),
-    /// Repairs findings of a check; at most [`crate::check::BATCH_MAX`]. Reply `Done`.
+    /// Applies repairs that a consistency check proposed, at most [`crate::check::BATCH_MAX`].
+    /// Reply `Done`.
     Repair(Vec<Repair>),
     /// Finds dirty data on data nodes that the namespace doesn't know of (I2). Data that is just
     /// being deleted shows up, too. Reply [`AdminReply::Strays`].
     Strays,
-    /// A page of the namespace as it is now (`None`), or the next page of an earlier dump, from its
-    /// number and position. One dump at a time; its snapshot is deleted if no call continues it.
-    /// Reply [`AdminReply::Dump`].
+    /// Starts a dump of the namespace and returns its first page (`None`), or returns the next page
+    /// of the dump with this number and position. Only one dump runs at a time, and its snapshot is
+    /// deleted if no call continues it. Reply [`AdminReply::Dump`].
     Dump(Option<(u64, Vec<u8>)>),
     /// Loads part of a dump, in order; at most [`crate::dump::RECORDS_MAX`] records. Reply `Done`.
     Load(LoadStep, Vec<Record>),
-    /// The voters, and how far each has replicated the log. Reply [`AdminReply::Voters`].
+    /// Lists the Raft voters, and how far each voter has replicated the log. Reply
+    /// [`AdminReply::Voters`].
     Voters,
-    /// Makes the metadata server at `address` a voter, once it has caught up. Until then `Again`:
-    /// repeat the call. Refused if another server has this number. Reply `Done`.
+    /// Adds the metadata server at `address` as a Raft voter. The call fails with `Again` until the
+    /// server has caught up with the log, and the caller repeats it. Refused if another server has
+    /// the same id. Reply `Done`.
     AddVoter {
-        /// The number that the server was started with.
+        /// The voter id that the server was started with.
         id: u64,
         /// host:port
         address: String,
@@ -147,21 +153,22 @@ pub enum AdminCall {
     /// Removes a voter. Refused if no majority of the remaining voters answers. Reply `Done`, also
     /// if there is no such voter.
     RemoveVoter {
-        /// Its number.
+        /// The id of the voter to remove.
         id: u64,
     },
-    /// Number of metadata shards. Checks, repairs, dumps and loads concern only the shard that gets
-    /// the call. Reply [`AdminReply::Shards`].
+    /// Asks for the number of metadata shards. Tools need it because a check, repair, dump or load
+    /// covers only the shard that gets the call. Reply [`AdminReply::Shards`].
     Shards,
     /// Changes users or volumes. The reply comes when the bucket has the change. Reply `Done`.
     Change(Change),
-    /// All users. Reply [`AdminReply::Users`].
+    /// Lists all users. Reply [`AdminReply::Users`].
     Users,
-    /// The volumes that the caller may use. Reply [`AdminReply::Volumes`].
+    /// Lists the volumes that the caller may use. Reply [`AdminReply::Volumes`].
     Volumes,
-    /// A token without caveats for the user of this name. Reply [`AdminReply::Token`].
+    /// Creates an unrestricted token for the user with this name. Reply [`AdminReply::Token`].
     Token(String),
-    /// The bill, by volume and job. A user gets only their own. Reply [`AdminReply::Usage`].
+    /// Asks for the bill: the storage used over time, by volume and job. A user gets only their own
+    /// lines. Reply [`AdminReply::Usage`].
     Usage {
         /// The bill starts with the hour that contains this time.
         since: Time,
@@ -174,10 +181,11 @@ pub enum AdminCall {
         /// Root of the subtree.
         inode: InodeId,
     },
-    /// The last hour, as far as this leader has seen it. Reply [`AdminReply::History`].
+    /// Asks for the cluster's load and sizing decisions of the last hour, as far as this leader has
+    /// seen them. Reply [`AdminReply::History`].
     History,
-    /// The labels of the sessions that have the cluster's key, if they begin with this text.
-    /// Gateways find each other by it. Reply [`AdminReply::Labels`].
+    /// Lists the session labels that begin with this prefix, of the sessions that were opened with
+    /// the cluster key. S3 gateways use this call to find each other. Reply [`AdminReply::Labels`].
     Labels(String),
 }
 
@@ -195,50 +203,52 @@ impl AdminCall {
     }
 }
 
-/// Role of a voter in its group.
+/// The role of a metadata server in its Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum VoterRole {
-    /// Decides, and serves clients.
+    /// Appends to the Raft log, and serves clients.
     Leader,
     /// Votes, and replicates the log.
     Follower,
-    /// Still catches up, or the change that makes it a voter is not complete.
+    /// Doesn't vote yet: the server is still catching up, or the membership change that makes it a
+    /// voter is not complete.
     Learner,
 }
 
 /// A voter, as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
 pub struct VoterStatus {
-    /// Its number, which no other voter ever gets.
+    /// The voter's id, which is never reused.
     pub id: u64,
     /// host:port
     pub address: String,
-    /// Its role.
+    /// The voter's role in the Raft group.
     pub role: VoterRole,
-    /// Log entries that it may still lack; `None`: it hasn't replied to this leader yet.
+    /// Number of log entries that the voter may still lack. `None`: the voter hasn't replied to
+    /// this leader yet.
     pub lag: Option<u64>,
     /// Bytes of the committed entries that the voter lacks, as far as they are still in the
     /// leader's log.
     pub lag_bytes: u64,
-    /// Age of its last acknowledgement, in ms; `None`: none yet.
+    /// Time since the voter's last acknowledgement, in ms. `None`: there was none yet.
     pub heard_ms: Option<u64>,
 }
 
 /// Outcome of a flush.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct FlushReport {
-    /// In a shutdown: uploads have made progress during this call.
+    /// Whether uploads to S3 made progress during this call. Only a shutdown sets this flag.
     pub is_uploading: bool,
     /// S3 refuses one of the remaining files for a permanent reason.
     pub is_refused: bool,
-    /// Inodes stored in S3.
+    /// Number of inodes that were stored in S3.
     pub flushed: u64,
     /// Bytes uploaded.
     pub bytes: u64,
     /// Inodes that are still dirty.
     pub remaining: u64,
-    /// Up to 20 that failed, as (path, reason).
+    /// Up to 20 files that could not be stored, as (path, reason).
     pub failed: Vec<(String, String)>,
 }
 
@@ -255,29 +265,29 @@ impl FlushReport {
 /// A file of which a node may have the only copy.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
 pub struct StrandedFile {
-    /// Its path; an inode's number if it has no name.
+    /// The file's path, or its inode number if the file has no name.
     pub path: String,
-    /// Its size, as its writers reported it.
+    /// The file's size in bytes, as its writers reported it.
     pub bytes: u64,
-    /// Size of its last object in S3, to which the file goes back; `None`: no object, so the file
-    /// is lost.
+    /// Size of the file's last object in S3, to which the file reverts. `None`: the file has no
+    /// object, so it is lost.
     pub stored_bytes: Option<u64>,
 }
 
-/// Outcome of an abandon, or a preview of it.
+/// What was lost by giving up a data node for good, or what would be lost ([`AdminCall::Abandon`]).
 #[derive(
     Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
 pub struct AbandonReport {
     /// Whether the data was given up.
     pub done: bool,
-    /// Groups that the node holds.
+    /// Number of placement groups that the node holds.
     pub groups: u32,
-    /// Files that go back to their last object in S3.
+    /// Number of files that revert to their last object in S3.
     pub reverted: u64,
-    /// Files that S3 never had.
+    /// Number of files that are lost completely, because S3 never had them.
     pub lost: u64,
-    /// Up to 1000 of these files.
+    /// Up to 1000 of the reverted and lost files.
     pub files: Vec<StrandedFile>,
 }
 
@@ -290,12 +300,12 @@ impl AbandonReport {
     }
 }
 
-/// A node without a lease.
+/// A data node whose lease has expired, so that it serves no requests.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
 pub struct CutOff {
     /// The node.
     pub node: NodeId,
-    /// How long ago its lease ended, in ms.
+    /// Time since the node's lease expired, in ms.
     pub since_ms: u64,
     /// Groups that wait for the node, because it may have the only copy of data.
     pub waiting: Vec<PgId>,
@@ -306,17 +316,18 @@ pub struct CutOff {
 pub struct NodeStatus {
     /// The node.
     pub node: NodeId,
-    /// Its name. A later node of the same name replaces it (PROTOCOL R100).
+    /// The node's name. A node that registers later under the same name replaces this node
+    /// (PROTOCOL R100).
     pub name: String,
-    /// Age of its last heartbeat, in ms; `None`: none since the leader started.
+    /// Age of the node's last heartbeat, in ms. `None`: no heartbeat came since the leader started.
     pub heartbeat_age_ms: Option<u64>,
-    /// How far its clock is ahead of the leader's, in ms, as of that heartbeat.
+    /// How far the node's clock was ahead of the leader's at the last heartbeat, in ms.
     pub clock_ahead_ms: i64,
-    /// Version of the map that it has acknowledged.
+    /// Version of the cluster map that the node has acknowledged.
     pub acked_map: u64,
-    /// One per core.
+    /// The counters of each core of the node.
     pub cores: Vec<CoreStats>,
-    /// The last S3 request that failed or got no reply: what, and how many ms ago.
+    /// The node's last S3 request that failed or got no reply, as (description, age in ms).
     pub s3_error: Option<(String, u64)>,
 }
 
@@ -329,7 +340,7 @@ pub struct Sizing {
     pub min: u32,
     /// Maximum number of data nodes; 0: the controller's default.
     pub max: u32,
-    /// The controller only says what it would do.
+    /// Whether the controller only reports its sizing decisions, and doesn't carry them out.
     pub dry_run: bool,
 }
 
@@ -354,24 +365,24 @@ impl Sizing {
     }
 }
 
-/// Number of groups by how many copies their dirty data has.
+/// Numbers of placement groups in each state of replication.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
 pub struct GroupStates {
-    /// All wanted members are in-sync.
+    /// Placement groups in which all wanted members are in sync.
     pub in_sync: u32,
-    /// Some wanted members are missing, and data is being copied to a new member.
+    /// Placement groups that lack in-sync members, and are copying data to a new member.
     pub syncing: u32,
-    /// Some wanted members are missing, and no member is being added.
+    /// Placement groups that lack in-sync members, and are not adding any.
     pub degraded: u32,
-    /// No member at all.
+    /// Placement groups without any member.
     pub unheld: u32,
 }
 
 impl GroupStates {
-    /// Counts the groups of a map. `replicas`: members that the cluster wants where no directory
-    /// sets another number.
+    /// Counts the placement groups of a cluster map by state. `replicas` is the cluster's default
+    /// number of members per group.
     pub fn of(map: &ClusterMap, replicas: u8) -> Self {
         let mut states = Self::default();
         for (pg, e) in map.groups() {
@@ -388,8 +399,8 @@ impl GroupStates {
 }
 
 impl ClusterStatus {
-    /// Groups whose members aren't those that [`crate::placement`] wants: they are moving, or wait
-    /// for a cut-off node.
+    /// Counts the placement groups whose members differ from those that [`crate::placement`] wants.
+    /// These groups are moving, or wait for an unreachable node.
     pub fn misplaced(&self) -> usize {
         let active: Vec<&NodeInfo> =
             self.map.nodes.iter().filter(|n| n.state == NodeState::Active).collect();
@@ -405,12 +416,13 @@ impl ClusterStatus {
         self.map.groups().filter(|g| is_held(g.1)).filter(away).count()
     }
 
-    /// Counts the groups that lack a complete copy, among those that `node` is a member of, or
-    /// should be a member of because they have several copies.
+    /// Counts the placement groups of `node` in which a member lacks a complete copy. This includes
+    /// replicated groups that the node has yet to join.
     pub fn unsynced_groups(&self, node: NodeId) -> usize {
         let active: Vec<&NodeInfo> =
             self.map.nodes.iter().filter(|n| n.state == NodeState::Active).collect();
-        // A backup that has restarted stays a member while it catches up. Only its primary knows.
+        // A backup that has restarted stays a member while it catches up, so the cluster map
+        // doesn't show that its copy is incomplete. Only the primary's counters do.
         let is_copying = |primary: CoreRef| {
             let report = self.nodes.iter().find(|n| n.node == primary.node);
             let core = report.and_then(|n| n.cores.get(usize::from(primary.core.0)));
@@ -445,7 +457,8 @@ impl ClusterStatus {
         self.nodes.iter().find(|n| n.node == node).map_or("", |n| &n.name)
     }
 
-    /// The status with only the nodes of one medium. All groups stay as they are.
+    /// Returns a copy of the status that lists only the nodes of one storage medium. The placement
+    /// groups are not filtered.
     #[must_use]
     pub fn only(&self, medium: Medium) -> Self {
         let stays = |node| self.map.is_in_memory(node) == (medium == Medium::Memory);
@@ -462,26 +475,28 @@ impl ClusterStatus {
 pub struct ClusterStatus {
     /// The map.
     pub map: ClusterMap,
-    /// Wanted members of each group.
+    /// The number of members that each placement group should have.
     pub replicas: u8,
-    /// In-sync members that writes need.
+    /// Minimum number of in-sync members that a placement group needs to accept writes.
     pub min_in_sync: u8,
-    /// The groups by state.
+    /// Numbers of placement groups in each state of replication.
     pub groups: GroupStates,
-    /// Wanted nodes.
+    /// The wanted number of data nodes.
     pub desired_nodes: u32,
-    /// The last wanted number above zero. A cluster without nodes starts this many when a client
-    /// needs data.
+    /// The last wanted number of data nodes that was above zero. A cluster without nodes starts
+    /// this many when a client needs data.
     pub wake_nodes: u32,
-    /// A client needs data, and no node has its group.
+    /// Whether nodes must be started, because a client needs data of a placement group without
+    /// members.
     pub wake_wanted: bool,
-    /// Automatic sizing, and the reason for the wanted number of nodes; `None`: a person set it.
+    /// The limits of automatic sizing, and the reason for the wanted number of nodes. `None`: an
+    /// operator set the number by hand.
     pub sizing: Option<(Sizing, String)>,
-    /// Groups being moved.
+    /// The placement groups that are moving to other cores.
     pub moves: Vec<PgId>,
-    /// Nodes.
+    /// The status of each data node.
     pub nodes: Vec<NodeStatus>,
-    /// Nodes without a lease: their processes serve nothing.
+    /// The data nodes whose lease has expired, so that they serve no requests.
     pub cut_off: Vec<CutOff>,
     /// Files whose data was lost with an abandoned node.
     pub lost_files: u64,
@@ -489,11 +504,11 @@ pub struct ClusterStatus {
     pub dirty_inodes: u64,
     /// Age of the oldest dirty inode, in ms.
     pub dirty_oldest_ms: u64,
-    /// Pending deletes and moves of keys.
+    /// Number of S3 keys whose objects have yet to be deleted or moved.
     pub pending_keys: u64,
-    /// Inodes known.
+    /// Number of inodes in the metadata.
     pub inodes: u64,
-    /// Live sessions.
+    /// A description of each live client session.
     pub sessions: Vec<String>,
     /// The bucket, as text.
     pub bucket: String,
@@ -502,30 +517,33 @@ pub struct ClusterStatus {
     /// The part of `warnings` that came with [`AdminCall::Warn`].
     #[serde(skip)]
     pub controller_warnings: Vec<String>,
-    /// Overdue changes and conflicts, in structured form. Some of `warnings` are made from them.
+    /// Changes that are overdue for S3, and conflicts with other writers of the bucket. Some of
+    /// `warnings` are made from this field.
     #[serde(skip)]
     pub unstored: Unstored,
     /// Last S3 error and its age in ms.
     pub s3_error: Option<(String, u64)>,
-    /// The last S3 request of the leader or of a node failed, a short time ago.
+    /// Whether the last S3 request of the leader or of a data node failed, and did so recently.
     pub s3_failing: bool,
     /// Recent duration of a sync of the leader's log, in ms, in the slowest metadata shard.
     pub meta_sync_ms: u64,
-    /// Requests of the whole cluster.
+    /// Request counters of the whole cluster.
     pub totals: Totals,
     /// Sums over all jobs.
     pub jobs: JobTotals,
     /// Whether the cluster is shutting down.
     pub shutting_down: bool,
-    /// Only files of jobs can be changed, and nothing is written to the bucket.
+    /// Whether the cluster is read-only: only files of jobs can be changed, and nothing is written
+    /// to the bucket.
     pub read_only: bool,
-    /// Whether that shutdown is final: the servers may stop.
+    /// Whether the shutdown is final, so that the servers may stop.
     pub is_down: bool,
     /// Counters of the leader.
     pub counters: Vec<(String, u64)>,
 }
 
-/// Requests of the whole cluster since its leader began to lead. Nodes that have left still count.
+/// Request counters of the whole cluster, since the current leader was elected. They include the
+/// requests of nodes that have left.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
@@ -534,9 +552,9 @@ pub struct Totals {
     pub reads: u64,
     /// Writes that data nodes answered.
     pub writes: u64,
-    /// Bytes of those reads.
+    /// Bytes that data nodes returned for reads.
     pub read_bytes: u64,
-    /// Bytes of those writes.
+    /// Bytes that data nodes accepted in writes.
     pub write_bytes: u64,
     /// Reads that were answered from the cache.
     pub hits: u64,
@@ -576,23 +594,24 @@ impl Totals {
     }
 }
 
-/// Changes that didn't get into the bucket as they should.
+/// Changes that are overdue for S3, and conflicts with other writers of the bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Unstored {
-    /// A sentence for each of the oldest files and keys that are overdue.
+    /// One message for operators about each of the oldest files and keys that are overdue for S3.
     pub overdue: Vec<String>,
     /// Whether S3 refuses a change until a person fixes the cause.
     pub is_refused: bool,
-    /// The last conflicts with other programs.
+    /// The most recent conflicts with other programs that write to the bucket.
     pub conflicts: Vec<Conflict>,
 }
 
-/// A file that got a conflict name, because another program put an object at its key.
+/// A file that was renamed, because another program put an object at the file's S3 key.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Conflict {
     /// What happened, with the paths.
     pub text: String,
-    /// The file was renamed, and its object was replaced before S3 had copied it.
+    /// Whether the file's data is lost: the file was renamed, and another program replaced its
+    /// object before S3 had copied the object to the new key.
     pub is_lost: bool,
 }
 
@@ -614,7 +633,7 @@ pub enum AdminReply {
     Status(Box<ClusterStatus>),
     /// Outcome of a flush.
     Flushed(FlushReport),
-    /// Outcome of an abandon.
+    /// What was lost by giving up a data node, or what would be lost.
     Abandoned(AbandonReport),
     /// The voters.
     Voters(Vec<VoterStatus>),
@@ -622,25 +641,25 @@ pub enum AdminReply {
     Check(CheckProgress),
     /// A page of a dump.
     Dump(DumpPage),
-    /// Unknown dirty data, and nodes that didn't answer.
+    /// Dirty data that the namespace doesn't know of, and the nodes that didn't answer.
     Strays(Strays),
-    /// Users.
+    /// All users of the cluster.
     Users(Vec<User>),
     /// Volumes, in the order of their paths.
     Volumes(Vec<VolumeStatus>),
-    /// Lines, in the order of their users and paths.
+    /// The lines of the bill, sorted by user and path.
     Usage(Vec<Line>),
     /// The text of a token.
     Token(String),
-    /// Metadata shards.
+    /// The number of metadata shards, and of renames between them.
     Shards {
-        /// How many.
+        /// Number of metadata shards.
         count: u8,
-        /// Renames between metadata shards so far. If this changed while a caller read one shard
-        /// after another, it may have missed files that moved.
+        /// Number of renames between metadata shards so far. A caller that reads one shard after
+        /// another may have missed files if this number changed meanwhile.
         renames: u64,
     },
-    /// The last hour.
+    /// The cluster's load and sizing decisions of the last hour.
     History(History),
     /// Labels of sessions.
     Labels(Vec<String>),

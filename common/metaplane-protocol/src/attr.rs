@@ -48,11 +48,12 @@ pub enum FileKind {
     Directory,
     /// A symbolic link.
     Symlink,
-    /// A further name of a file: in dumps, and within the state machine. `stat` shows the file.
+    /// An additional name of a file. This kind occurs only in dumps and inside the state machine:
+    /// `stat` shows the kind of the file itself.
     HardLink,
     /// A named pipe.
     Fifo,
-    /// A socket of the local domain.
+    /// A Unix domain socket.
     Socket,
     /// A character device.
     CharDevice,
@@ -82,7 +83,8 @@ impl FileKind {
         }
     }
 
-    /// Whether `text` is valid content for an inode of this inline kind.
+    /// Whether `text` is valid content for an inode of this kind. Always false for kinds that don't
+    /// keep their content in the inode ([`Self::is_inline`]).
     pub fn may_hold(self, text: &[u8]) -> bool {
         match self {
             Self::Symlink => !text.is_empty() && !text.contains(&0),
@@ -99,13 +101,13 @@ pub const fn device_numbers(device: u32) -> (u32, u32) {
     ((device >> 8) & 0xfff, (device & 0xff) | ((device >> 12) & 0xf_ff00))
 }
 
-/// "MAJOR:MINOR" of a device number.
+/// Formats a device number as "MAJOR:MINOR".
 pub fn device_text(device: u32) -> Vec<u8> {
     let (major, minor) = device_numbers(device);
     format!("{major}:{minor}").into_bytes()
 }
 
-/// The device number in a text of [`device_text`].
+/// Parses "MAJOR:MINOR" into a device number: the reverse of [`device_text`].
 pub fn device_of(text: &[u8]) -> Option<u32> {
     let (major, minor) = str::from_utf8(text).ok()?.split_once(':')?;
     let number = |t: &str, max: u32| t.parse().ok().filter(|n: &u32| *n <= max);
@@ -136,29 +138,33 @@ pub struct Attr {
     pub mtime: Time,
     /// Last change of the inode.
     pub ctime: Time,
-    /// Identifies the bytes, for S3 clients.
+    /// The etag that S3 clients see for the file's content.
     pub etag: Etag,
-    /// Whether it is a directory without a marker, which exists only for the keys below it.
+    /// Whether the inode is a directory without a marker object in S3, which exists only because
+    /// there are keys below it.
     pub is_implied: bool,
-    /// Current generation.
+    /// The inode's current generation, which orders writes against flushes and truncates.
     pub generation: Generation,
-    /// Identifies the clean content.
+    /// Identifies the version of the file's content that S3 has. Data nodes tag cached chunks with
+    /// this id.
     pub content: ContentId,
-    /// Changes when the object was replaced from outside.
+    /// Changes when another program replaces the file's object in S3.
     pub lineage: Lineage,
-    /// Whether S3 lacks some of it (data, attributes or name). In a client's cache
-    /// (docs/change/PROTOCOL.md, R52) this is the value from the request, and may be outdated.
+    /// Whether S3 lacks the inode's latest data, attributes or name. A client's cache
+    /// (docs/change/PROTOCOL.md, R52) keeps the value from the time of its request, which may be
+    /// outdated.
     pub dirty: bool,
-    /// Whether it has extended attributes ([`crate::xattr`]).
+    /// Whether the inode has extended attributes ([`crate::xattr`]).
     pub xattrs: bool,
-    /// Whether it belongs to a job (docs/use/JOBS.md).
+    /// Whether the inode is in a job's directory (docs/use/JOBS.md).
     pub in_job: bool,
-    /// Its volume. While a new volume is being counted, this may still be the old one.
+    /// The volume that contains the inode. Just after a volume was created, this may still be the
+    /// previous volume.
     pub volume: VolumeId,
 }
 
 impl Attr {
-    /// Attributes that are all zero.
+    /// Returns attributes with this inode id and kind, and zero in all other fields.
     pub fn blank(inode: InodeId, kind: FileKind) -> Self {
         Self {
             inode,
@@ -204,7 +210,7 @@ pub struct SetAttr {
     pub uid: Option<u32>,
     /// Group.
     pub gid: Option<u32>,
-    /// New size: a truncate or an extension (PROTOCOL §4).
+    /// The new size in bytes, which truncates or extends the file (PROTOCOL §4).
     pub size: Option<u64>,
     /// Access time.
     pub atime: Option<TimeChange>,
@@ -247,12 +253,12 @@ pub fn without_privileges(mode: u32) -> u32 {
     mode & !gone
 }
 
-/// A new time for a file.
+/// The new value of a file's timestamp.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum TimeChange {
-    /// The leader's clock.
+    /// The current time by the metadata leader's clock.
     Now,
-    /// This time.
+    /// An explicit time that the client chose.
     At(Time),
 }
 

@@ -1,5 +1,5 @@
-//! Changes that a client has made without a request, as they go to the leader (docs/change/PROTOCOL.md,
-//! R143). `client/src/delegated` makes them.
+//! Batches of changes that a client has made locally in directories delegated to it, and sends to
+//! the leader later (docs/change/PROTOCOL.md, R143). `client/src/delegated` makes them.
 
 use crate::attr::{Attr, FileKind, Time};
 use crate::op::Name;
@@ -11,23 +11,25 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub const CHANGES_MAX: usize = 512;
 /// Maximum size of a batch in bytes ([`Change::bytes`]).
 pub const BYTES_MAX: usize = 768 << 10;
-/// Maximum size of a batch from a client with a token, whose requests are smaller.
+/// Maximum size in bytes of a batch from a client with a token. Such clients have a lower limit for
+/// all requests.
 pub const TOKEN_BYTES_MAX: usize = 160 << 10;
-/// Maximum number of directories that one batch can get delegated.
+/// Maximum number of directories whose delegation one batch can request.
 pub const WANTED_MAX: usize = 32;
-/// Maximum number of names in all directories that one batch gets delegated.
+/// Maximum total number of entries in the directories that are delegated in reply to one batch.
 pub const LISTED_MAX: u32 = 4_096;
-/// The keys that a client makes without a request are at most this many bytes longer than the
-/// prefix of the directory that the leader has delegated to it.
+/// Maximum number of bytes by which the S3 key of a locally created file may be longer than the key
+/// prefix of the delegated directory.
 pub const KEY_HEADROOM_BYTES: usize = 400;
-/// Stands for all delegations of a session in a metadata shard. The root is never delegated.
+/// A placeholder for a directory id that means all delegations of a session in a metadata shard.
+/// The root directory's id is free for this purpose, because the root is never delegated.
 pub const ALL: InodeId = InodeId::ROOT;
-/// The reason in `Again` when a directory is delegated to another session.
+/// The text of an `Again` error when the directory is delegated to another session.
 pub const DELEGATED: &str = "delegated";
 /// Size of a change in bytes, without its name and its inline data.
 const CHANGE_BYTES: usize = 160;
 
-/// The attributes that the holder of a delegation decides.
+/// The attributes of an inode that a client sets locally while it holds the directory's delegation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Stat {
     /// Permission bits.
@@ -53,9 +55,9 @@ impl From<&Attr> for Stat {
 /// A change in a delegated directory.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Change {
-    /// The directory.
+    /// The delegated directory.
     pub dir: InodeId,
-    /// The inode that it makes, changes or removes.
+    /// The inode that the change creates, modifies or removes.
     pub inode: InodeId,
     /// The kind of change, with its arguments.
     pub act: Act,
@@ -64,45 +66,51 @@ pub struct Change {
 /// What a [`Change`] does.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Act {
-    /// Creates the inode. Its id consists of one of the session's [`Numbers`] and the directory's
-    /// origin bits. A new directory is delegated to the session.
+    /// Creates the inode. The client builds the inode id from a number reserved for its session
+    /// ([`Numbers`]) and the directory's [`InodeId::origin`]. A new directory is delegated to the
+    /// session.
     Make {
-        /// Its name.
+        /// The name of the new inode.
         name: Name,
         /// The new mtime and ctime of the directory.
         at: Time,
         /// A file, a directory or a symbolic link.
         kind: FileKind,
-        /// Its attributes.
+        /// The attributes of the new inode.
         stat: Stat,
         /// The inline data of a file, or the target of a link. `None`: the file is still open, and
         /// a later `Set` may bring its inline data.
         inline_data: Option<InlineData>,
     },
-    /// Sets attributes, unless another tool has replaced the object.
+    /// Sets the inode's attributes, unless another program has replaced its object in S3.
     Set {
-        /// The lineage that the client knows.
+        /// The inode's lineage as the client knows it. Another value means that the object was
+        /// replaced.
         lineage: Lineage,
         /// The new attributes.
         stat: Stat,
         /// The inline data of a file that was created without any.
         inline_data: Option<InlineData>,
     },
-    /// Removes a name, unless another tool has replaced the object, or added one below it.
+    /// Removes a name, unless another program has replaced its object in S3, or has added an object
+    /// below the name.
     Remove {
         /// The name.
         name: Name,
         /// The new mtime and ctime of the directory.
         at: Time,
-        /// The lineage that the client knows.
+        /// The inode's lineage as the client knows it. Another value means that the object was
+        /// replaced.
         lineage: Lineage,
     },
-    /// Ends the delegation of the directory, or of [`ALL`].
+    /// Returns the delegation of the directory. If the directory is [`ALL`], returns all
+    /// delegations.
     Return,
 }
 
 impl Change {
-    /// The return of a delegation, or of [`ALL`].
+    /// Builds the change that returns the delegation of `dir`, or all delegations if `dir` is
+    /// [`ALL`].
     pub fn returns(dir: InodeId) -> Self {
         Self { dir, inode: dir, act: Act::Return }
     }
@@ -134,26 +142,28 @@ impl Change {
 /// The directories that a client asks to have delegated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Wanted {
-    /// At most [`WANTED_MAX`]. A call of the client is waiting for the first of them.
+    /// The directories, at most [`WANTED_MAX`]. A file system call of the client is waiting for the
+    /// first directory.
     pub dirs: Vec<InodeId>,
-    /// The leader adds the directories below each one, depth first.
+    /// Whether the leader should also delegate the subdirectories, depth first.
     pub is_deep: bool,
-    /// Limit of the names in all of them, at most [`LISTED_MAX`].
+    /// Maximum total number of entries in the delegated directories; at most [`LISTED_MAX`].
     pub names_max: u32,
 }
 
-/// Changes in one metadata shard, in the order in which they were made.
+/// A client's local changes for one metadata shard, in the order in which the client made them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Batch {
     /// The session in which the changes were made. 0: the session that sends the request.
     pub session: SessionId,
     /// The metadata shard.
     pub shard: u8,
-    /// Rises with each batch of a session. A batch that is sent again changes nothing.
+    /// The batch's number, which rises within a session. The state machine uses it to ignore a
+    /// batch that is sent again.
     pub number: u64,
-    /// At most [`CHANGES_MAX`], of at most [`BYTES_MAX`].
+    /// The changes: at most [`CHANGES_MAX`], with at most [`BYTES_MAX`] bytes in total.
     pub changes: Vec<Change>,
-    /// Delegations to get after the changes.
+    /// The directories to delegate to the session after the changes are applied.
     pub wanted: Wanted,
     /// The leader sets this flag when it accepts no new names. The state machine then recalls all
     /// delegations of the session.
@@ -191,8 +201,8 @@ impl Batch {
     }
 }
 
-/// Inode numbers that are reserved for one session, without their origin bits. They form ascending,
-/// half-open ranges.
+/// Inode numbers that are reserved for one session, as ascending, half-open ranges. The numbers
+/// lack the upper bits of an inode id ([`InodeId::origin`]).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Numbers(pub Vec<(u64, u64)>);
 
@@ -229,22 +239,24 @@ impl Numbers {
 pub struct Applied {
     /// All inode numbers that are now reserved for the session.
     pub numbers: Numbers,
-    /// The wanted directories that are now delegated to the session.
+    /// The requested directories that are now delegated to the session.
     pub delegated: Vec<InodeId>,
     /// The session has to return all delegations.
     pub is_recalled: bool,
-    /// The directories of changes that were dropped: their job has ended, or they broke a rule.
+    /// The directories in which changes were dropped, because the directory's job has ended or the
+    /// change was invalid.
     pub dropped_in: Vec<InodeId>,
-    /// The batch is late, and changes were dropped for another reason than the end of a job.
+    /// Whether changes were lost: the batch comes from an earlier session, and changes were dropped
+    /// for a reason other than the end of a job.
     pub is_lost: bool,
 }
 
-/// A directory that was just delegated.
+/// The attributes and entries of a directory that was just delegated.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Listing {
-    /// Its attributes.
+    /// The directory's attributes.
     pub attr: Attr,
-    /// All its entries.
+    /// All entries of the directory.
     pub entries: Vec<DirEntry>,
 }
 
@@ -253,17 +265,20 @@ pub struct Listing {
 pub struct Batched {
     /// The state machine's result, which it remembers for retries.
     pub applied: Applied,
-    /// The new delegations.
+    /// The contents of the newly delegated directories.
     pub listings: Vec<Listing>,
     /// The leader's time.
     pub now: Time,
-    /// S3 refuses deletes, so each removal needs a request (docs/change/PROTOCOL.md, R106).
+    /// Whether S3 refuses deletes. The client must then send each removal as a request of its own
+    /// (docs/change/PROTOCOL.md, R106).
     pub is_delete_denied: bool,
-    /// A memory node is half full, so new files get [`origin_on_devices`].
+    /// Whether a memory node is half full. The client then places new files on nodes with devices
+    /// ([`origin_on_devices`]).
     pub is_memory_short: bool,
 }
 
-/// The origin bits for a new file in `dir` that must not be placed on a memory node.
+/// The upper bits of the inode id ([`InodeId::origin`]) for a new file in `dir` that must not be
+/// placed on a memory node.
 pub fn origin_on_devices(dir: InodeId) -> u16 {
     if dir.pool() == PgCount::MEMORY_POOL { dir.origin() & 0xFF } else { dir.origin() }
 }

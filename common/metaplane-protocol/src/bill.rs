@@ -1,4 +1,4 @@
-//! The bill: bytes times time, by volume and hour (R124).
+//! The bill: storage used over time, in bytes times milliseconds, by volume and hour (R124).
 
 use crate::attr::Time;
 use ebb_dataplane_protocol::{UserId, VolumeId};
@@ -7,7 +7,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Maximum number of lines in one reply. In a longer bill, the smallest jobs are summed up by user.
 pub const LINES_MAX: usize = 10_000;
 
-/// The hour of a time, counted from 1970.
+/// Converts a time to whole hours since 1970.
 pub fn hour_of(time: Time) -> u64 {
     (time.0 / 3_600_000_000_000).max(0) as u64
 }
@@ -27,11 +27,12 @@ pub fn hour_of(time: Time) -> u64 {
     serde::Deserialize,
 )]
 pub struct Used {
-    /// The sizes of its files, wherever their bytes are. Exact.
+    /// The exact size of the volume's files, wherever their bytes are, in byte-milliseconds.
     pub stored: u128,
-    /// Its blocks on devices of data nodes, with all their copies. From samples.
+    /// The volume's blocks on devices of data nodes, with all copies, in byte-milliseconds.
+    /// Estimated from samples.
     pub device: u128,
-    /// Its blocks in memory nodes. From samples.
+    /// The volume's blocks in memory nodes, in byte-milliseconds. Estimated from samples.
     pub memory: u128,
 }
 
@@ -57,9 +58,9 @@ impl Used {
 /// The bytes of a volume that data nodes hold now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Cached {
-    /// On devices.
+    /// Bytes on the devices of data nodes.
     pub device: u64,
-    /// In memory nodes.
+    /// Bytes in memory nodes.
     pub memory: u64,
 }
 
@@ -78,15 +79,16 @@ pub struct Cached {
 pub struct Line {
     /// The user who pays.
     pub owner: UserId,
-    /// That user's name; empty for [`UserId::OPERATOR`].
+    /// The name of the user who pays; empty for [`UserId::OPERATOR`].
     pub user: String,
     /// The path of the volume or the job, with a slash at its start.
     pub path: String,
-    /// What it has used.
+    /// The storage that the volume or job has used.
     pub used: Used,
 }
 
-/// The lines of a metadata shard that may not be in the bucket yet, by hour.
+/// A metadata shard's lines of the bill that may not be stored in the bucket yet, grouped by hour
+/// since 1970.
 pub type Hours = Vec<(u64, Vec<Line>)>;
 
 /// The result of a usage scan: the bytes that data nodes hold of each volume.

@@ -1,8 +1,9 @@
 //! Findings of a check of the namespace (`ebb fsck`), and their repairs.
 //!
-//! A finding names a rule that the checked state broke. A repair is a command that checks the rule
-//! again when it is applied. It changes nothing if the rule holds by then, never deletes a name or
-//! a byte that something else needs, and has no further effect when repeated.
+//! A finding names an invariant that the checked state violates. A repair is a command that checks
+//! the invariant again when the command is applied. A repair changes nothing if the invariant holds
+//! by then, never deletes a name or a byte that something else needs, and has no further effect
+//! when repeated.
 
 use crate::op::Name;
 use ebb_dataplane_protocol::{CoreRef, HandleId, InodeId, PgId, SessionId, VolumeId};
@@ -11,7 +12,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Maximum number of repairs in a call, and of findings in a reply.
 pub const BATCH_MAX: usize = 1_000;
 
-/// A rule for the state of the namespace.
+/// An invariant of the namespace that `ebb fsck` checks.
 #[derive(
     Clone,
     Copy,
@@ -30,118 +31,131 @@ pub const BATCH_MAX: usize = 1_000;
 pub enum Rule {
     /// Each record can be read, and belongs to a known table.
     Readable,
-    /// A name in a directory belongs to an existing inode that has this name and directory.
+    /// Each directory entry refers to an existing inode, and that inode records the same name and
+    /// directory.
     Name,
     /// An inode with a name is listed in its directory.
     Orphan,
-    /// Each directory is below the root.
+    /// Each directory is reachable from the root directory.
     Loop,
     /// An inode without a name is open, or is being deleted.
     Unnamed,
-    /// The link count of a directory is two plus its subdirectories; that of a file is the number
-    /// of its names. The names refer to each other.
+    /// The link count of a directory is two plus the number of its subdirectories, and the link
+    /// count of a file is the number of its names. The hard links of a file refer to each other.
     Links,
-    /// A directory counts the directories of its subtree that aren't completely listed.
+    /// Each directory has the right count of the directories in its subtree that aren't completely
+    /// listed from S3.
     Listed,
-    /// A directory knows the maximum length of the keys below it.
+    /// Each directory records the maximum length of the S3 keys below it.
     Depth,
     /// The dirty queue has exactly the inodes that S3 doesn't have yet (I2).
     Queue,
-    /// Each group lists exactly the files of which it may have the only copy (R23).
+    /// Each placement group lists exactly the files of which the group may have the only copy
+    /// (R23).
     Held,
-    /// A key belongs to the inode whose bytes are there, and to no other.
+    /// Each S3 key is owned by the inode whose bytes its object holds, and by no other inode.
     Owner,
-    /// A clean inode is in S3 under the key that its path names (I3).
+    /// Each clean inode is stored in S3 under the key that matches its path (I3).
     Clean,
-    /// Counters for new numbers are above all numbers in use.
+    /// Each counter that allocates ids is above all ids in use.
     Numbers,
-    /// A running flush has its attempt.
+    /// Each running flush has a record of its attempt to write the S3 object.
     Flush,
-    /// A handle belongs to a live session and an existing inode, and is in all tables.
+    /// Each handle belongs to a live session and an existing inode, and is in all tables that index
+    /// handles.
     Handle,
-    /// The counts in a session are right.
+    /// Each session has the right counts of its handles and remembered replies.
     Session,
-    /// A remembered reply belongs to a live session.
+    /// Each reply that is remembered for retries belongs to a live session.
     Reply,
-    /// A key's attempt can be found by its nonce.
+    /// Each attempt to change an S3 key can be found by the attempt's nonce.
     Attempt,
-    /// An object of ours that nothing needs will be deleted (I6).
+    /// Each object that this cluster wrote and no longer needs is scheduled for deletion (I6).
     Garbage,
-    /// A remembered delete is in both of its tables.
+    /// Each tombstone (the record of a deleted S3 key) is in both tables of tombstones.
     Tombstone,
-    /// Each pending truncate has a notice that tells the primaries about it.
+    /// Each pending truncate has a queued message that tells the file's primaries about the
+    /// truncate.
     Truncate,
-    /// The map has all groups of the cluster, on known nodes.
+    /// The cluster map has all placement groups, and their members are on known nodes.
     Map,
-    /// Counters match the state.
+    /// The stored counters match the records that they count.
     Count,
-    /// An inode is marked exactly if it has extended attributes.
+    /// An inode's flag for extended attributes is set exactly if the inode has any.
     Xattrs,
-    /// Each inode is in the volume of its path, and the sums of each volume are right.
+    /// Each inode is in the volume that its path implies, and the usage totals of each volume are
+    /// right.
     Volume,
-    /// Exactly what is below `.ebb` is marked as belonging to a job. A job has its directory.
+    /// Exactly the inodes below `.ebb` are marked as belonging to a job, and each job has its
+    /// directory.
     Job,
     /// The table of inline data has a record exactly for the inodes that say they have inline data.
     InlineData,
 }
 
-/// A broken rule.
+/// A violation of an invariant that `ebb fsck` found.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Finding {
-    /// The rule.
+    /// The invariant that is violated.
     pub rule: Rule,
-    /// Where and how it is broken, as text.
+    /// Where and how the invariant is violated, as a text for operators.
     pub what: String,
-    /// The repair; `None`: the right state can't be known.
+    /// The proposed repair. `None`: the right state can't be known.
     pub repair: Option<Repair>,
 }
 
-/// A repair.
+/// A change of the metadata that fixes one [`Finding`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Repair {
-    /// Derives queue, groups, owner and a directory's counts again from the inode's record.
+    /// Rebuilds what follows from the inode's record: its entry in the dirty queue, its entries in
+    /// placement groups, the ownership of its S3 key, and a directory's counts.
     Derive(InodeId),
-    /// Deletes a name without an inode, or gives it to its inode if that has no other name.
+    /// Fixes a directory entry: deletes the entry if it has no inode, or makes it the inode's name
+    /// if the inode has no other name.
     Name(InodeId, Name),
     /// Restores an inode's name, or names it `lost+found-<id>` in the root if that name is taken.
     /// Deletes an inode without name and handle.
     Orphan(InodeId),
-    /// Writes a handle's tables again; deletes the handle if its session or inode is gone.
+    /// Rewrites a handle's records in all tables, or deletes the handle if its session or inode is
+    /// gone.
     Handle(HandleId),
     /// Counts a session's handles and replies again.
     Session(SessionId),
     /// Marks a clean inode that S3 doesn't have as dirty, so that it is stored again.
     Dirty(InodeId),
-    /// Aborts a flush whose attempt is unknown.
+    /// Aborts a flush that has no record of its attempt to write the S3 object.
     Flush(InodeId),
-    /// Restores the nonce of a key's attempt, and decides again whether the object is deleted.
+    /// Restores the index from nonce to attempt for this S3 key, and decides again whether the
+    /// key's object must be deleted.
     Key(String),
-    /// Deletes a record that contradicts its source.
+    /// Deletes the derived record with this database key, because it contradicts the record that it
+    /// was derived from.
     Record(Vec<u8>),
-    /// Writes a remembered delete into both tables.
+    /// Writes the tombstone of this deleted S3 key into both tables of tombstones.
     Tombstone(String),
-    /// Raises a counter for new numbers to at least this value.
+    /// Raises a counter that allocates ids to a minimum value: (counter, minimum).
     AtLeast(u8, u64),
-    /// Corrects a counter. Applied once, and only in the state where it was found wrong
-    /// (`repairs`).
+    /// Corrects a counter by a difference. The repair applies only while the number of repairs is
+    /// still `repairs`, so it can't be applied twice.
     Count {
         /// The counter's number.
         counter: u8,
         /// The correction: the right value minus the value that was found.
         by: i64,
-        /// Number of repairs in that state.
+        /// The number of repairs that had been applied when the check found the wrong value.
         repairs: u64,
     },
-    /// Writes again what follows from the user table and the jobs, and checks each inode's volume.
+    /// Rebuilds the records that are derived from the user table and the jobs, and checks each
+    /// inode's volume.
     Volumes,
-    /// Corrects the sums of a volume.
+    /// Corrects the usage totals of a volume.
     Usage {
         /// The volume.
         volume: VolumeId,
         /// The corrections (right value minus found value) of: names, bytes, bytes of unlinked
         /// files, unlinked files, and bytes of inline data.
         by: [i64; 5],
-        /// As in `Count`.
+        /// The number of repairs that had been applied when the check found the wrong totals.
         repairs: u64,
     },
 }
@@ -153,11 +167,11 @@ pub enum Repair {
 pub struct Checked {
     /// Records of any table.
     pub records: u64,
-    /// Inodes.
+    /// Number of inodes read.
     pub inodes: u64,
-    /// Names.
+    /// Number of directory entries read.
     pub names: u64,
-    /// Bytes of files.
+    /// Total size of the files read, in bytes.
     pub bytes: u64,
     /// Inodes that S3 does not hold yet.
     pub dirty: u64,
@@ -179,13 +193,13 @@ impl Checked {
     Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize, serde::Serialize,
 )]
 pub struct Stray {
-    /// The core.
+    /// The core that has the dirty data.
     pub core: CoreRef,
     /// The group.
     pub pg: PgId,
     /// The inode.
     pub inode: InodeId,
-    /// Whether the inode exists; it is clean then.
+    /// Whether the namespace has the inode, as a clean inode. If false, the inode doesn't exist.
     pub known: bool,
 }
 
@@ -196,7 +210,7 @@ pub struct Stray {
 pub struct Strays {
     /// Number of dirty inodes that were compared.
     pub compared: u64,
-    /// Unknown dirty data, in order.
+    /// The dirty data that the namespace doesn't know of, sorted.
     pub strays: Vec<Stray>,
     /// Cores that didn't answer, and why.
     pub silent: Vec<String>,
@@ -205,15 +219,15 @@ pub struct Strays {
 /// Progress of a check.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct CheckProgress {
-    /// Number of the check, for the next call.
+    /// The number that identifies this check. The caller passes it in its next call to continue.
     pub check: u64,
     /// Counts of the records that the check has read so far.
     pub checked: Checked,
-    /// Approximate number of records; 0: unknown.
+    /// Approximate total number of records to check; 0: unknown.
     pub records: u64,
     /// Findings since the previous call.
     pub findings: Vec<Finding>,
-    /// Number of further findings, which were too many to keep.
+    /// Number of findings that were omitted, because there were too many to keep.
     pub unnamed: u64,
     /// Whether the check has ended.
     pub done: bool,

@@ -31,7 +31,7 @@ pub struct LogEntry {
 pub struct Access {
     /// Only files of jobs can be changed (PROTOCOL R105).
     pub read_only: bool,
-    /// Permission bits, owner and group of the root, which has no object.
+    /// Permission bits, uid and gid of the root directory, which has no object in S3 to store them.
     pub root: (u32, u32, u32),
 }
 
@@ -41,16 +41,17 @@ impl Default for Access {
     }
 }
 
-/// A command.
+/// A command in the Raft log, which the metadata state machine applies atomically.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum Command {
-    /// Formats an empty state machine: cluster identity, group count, incarnation. Once.
+    /// Initialises an empty state machine with the cluster's identity and fixed settings. Takes
+    /// effect only once.
     Format {
         /// The cluster.
         cluster: ClusterId,
-        /// Placement groups.
+        /// Number of placement groups, in the stored form of `PgCount`.
         pg_count: u16,
-        /// Counts how often the cluster woke from zero.
+        /// How often a cluster was started on this bucket. Part of every inode id.
         incarnation: Incarnation,
         /// Whether the root's entries must be listed from S3.
         backed: bool,
@@ -63,21 +64,23 @@ pub enum Command {
         session: SessionId,
         /// Its sequence.
         sequence: Sequence,
-        /// Remembered replies below this sequence may be deleted.
+        /// The client has the replies to all its requests with a lower sequence number, so the
+        /// state machine may delete its copies of those replies.
         answered_below: Sequence,
         /// The operation.
         op: Op,
     },
-    /// A new session, or the one that this client already has.
+    /// Opens a session for a client. If the client already has a session, returns that session.
     OpenSession {
         /// Identity of the client.
         client: u128,
         /// Shown in `ebb status`.
         label: String,
-        /// `None`: the client has the cluster key.
+        /// The token that the client authenticated with. `None`: the client has the cluster key.
         holder: Option<Holder>,
     },
-    /// Ends sessions, by close or expiry: deletes handles, fences inodes open for writing (§4).
+    /// Ends sessions that were closed or have expired: deletes their handles, and fences the files
+    /// that they had open for writing, so that late writes are refused (PROTOCOL §4).
     EndSessions(Vec<SessionId>),
     /// A data node registers. Reply [`CommandReply::Node`].
     RegisterNode(NodeCall),
@@ -85,20 +88,23 @@ pub enum Command {
     SetNodeState(NodeId, NodeState),
     /// Sets the wanted number of nodes.
     SetDesired(u32),
-    /// A group begins to move. The map version stays; `ebb status` shows the move.
+    /// Records that a placement group begins to move to other cores, so that `ebb status` shows the
+    /// move. The cluster map's version doesn't change.
     PgMoving(PgId),
-    /// Saves the session windows of a group that is about to have no member, until it has one again
-    /// (PROTOCOL R27). The leader sends the entries of live sessions page by page, before `SetPg`.
+    /// Saves the write deduplication entries of a placement group that is about to have no member,
+    /// until the group has a member again (PROTOCOL R27). The leader sends the entries of live
+    /// sessions page by page, before `SetPg`.
     KeepWindows {
         /// The group.
         pg: PgId,
-        /// Epoch in which the donor was frozen.
+        /// The epoch in which the group's last primary was frozen.
         from: PgEpoch,
         /// Writes that were applied in that epoch.
         entries: Vec<WindowEntry>,
     },
-    /// Sets a group's members: epoch + 1, map version + 1, `since_map_version` = that version.
-    /// Refused if the group's epoch isn't `from`.
+    /// Sets the members of a placement group. Increments the group's epoch and the cluster map's
+    /// version, and sets `since_map_version` to the new version. Refused if the group's epoch isn't
+    /// `from`.
     SetPg {
         /// The group.
         pg: PgId,
@@ -107,9 +113,9 @@ pub enum Command {
         /// New members.
         members: Vec<CoreRef>,
     },
-    /// Replaces the lost member of a group. The replacement doesn't know the group's session
-    /// windows. Works like `SetPg`, but is refused if the lost node may have the only copy of any
-    /// data (PROTOCOL R23, R24).
+    /// Replaces the lost member of a placement group by a core that lacks the group's write
+    /// deduplication entries. Works like `SetPg`, but is refused if the lost node may have the only
+    /// copy of any data (PROTOCOL R23, R24).
     ReplaceMember {
         /// The group.
         pg: PgId,
@@ -117,36 +123,37 @@ pub enum Command {
         from: PgEpoch,
         /// New members.
         members: Vec<CoreRef>,
-        /// The state machine's sequence after the node was cut off.
+        /// The state machine's count of applied commands after the lost node's lease had ended.
         cut_off: u64,
     },
-    /// Gives up inodes of which a cut-off node may have the only copy; skips others.
+    /// Gives up the dirty data of those listed inodes of which an unreachable node may have the
+    /// only copy. Skips the other listed inodes.
     AbandonInodes {
         /// The node.
         node: NodeId,
-        /// As in `ReplaceMember`.
+        /// The state machine's count of applied commands after the node's lease had ended.
         cut_off: u64,
-        /// The inodes.
+        /// The inodes whose dirty data may be given up.
         inodes: Vec<InodeId>,
     },
-    /// Removes a cut-off node from the map; refused while it may have the only copy of any data.
-    /// Its store can't register again.
+    /// Removes an unreachable data node from the cluster map. Refused while the node may have the
+    /// only copy of any data. Afterwards the node's store can't register again.
     RemoveNode {
         /// The node.
         node: NodeId,
-        /// As in `ReplaceMember`.
+        /// The state machine's count of applied commands after the node's lease had ended.
         cut_off: u64,
     },
-    /// Sets how many copies dirty data has: the wanted members of each group, and the in-sync
-    /// members without which writes are refused (R42). The map has the second number.
+    /// Sets the cluster's default replication of dirty data (R42). `min_in_sync` is also written
+    /// into the cluster map.
     SetReplication {
-        /// Wanted, the primary included.
+        /// The number of members that each placement group should have, including the primary.
         replicas: u8,
-        /// Needed.
+        /// Minimum number of in-sync members that a placement group needs to accept writes.
         min_in_sync: u8,
     },
-    /// Adds a core to a group, as syncing, in a new epoch (PROTOCOL R43). Here and below, the
-    /// command does nothing if the group's epoch isn't `from`.
+    /// Adds a core to a placement group as a syncing member, in a new epoch (PROTOCOL R43). Like
+    /// the next three commands, does nothing if the group's epoch isn't `from`.
     AddMember {
         /// The group.
         pg: PgId,
@@ -155,8 +162,8 @@ pub enum Command {
         /// The new member.
         member: CoreRef,
     },
-    /// Makes a syncing member in-sync, last in the order: its primary reports that it has all data
-    /// (R47).
+    /// Promotes a syncing member of a placement group to the last in-sync member, after the primary
+    /// has reported that the member has all data (R47).
     MemberInSync {
         /// The group.
         pg: PgId,
@@ -173,7 +180,8 @@ pub enum Command {
         from: PgEpoch,
         /// The backup.
         member: CoreRef,
-        /// The backup is healthy: refused if too few in-sync members would remain (R48).
+        /// Whether the backup is healthy and is removed by plan. The command is then refused if too
+        /// few in-sync members would remain (R48).
         planned: bool,
     },
     /// Makes an in-sync member the primary, in a new epoch and a new primary term (R44). The leader
@@ -185,70 +193,82 @@ pub enum Command {
         from: PgEpoch,
         /// The new primary.
         to: CoreRef,
-        /// The old primary has journaled its freeze and stays, in-sync; else it leaves the group.
+        /// Whether the old primary stays an in-sync member, because it has journaled that it
+        /// stopped accepting writes. If false, the old primary leaves the placement group.
         keep_old: bool,
     },
-    /// Starts (`true`) or cancels a shutdown: no grants, creates and joins meanwhile.
+    /// Starts (`true`) or cancels a shutdown. During a shutdown, new grants, file creates and joins
+    /// of nodes are refused.
     SetShutdown(bool),
-    /// Begins flushes (§2): Dirty(g) → Sealing(g) for each that is dirty; others are skipped.
-    /// Reply [`CommandReply::Tickets`].
+    /// Begins to flush inodes to S3 (PROTOCOL §2): each dirty inode goes from state Dirty to
+    /// Sealing, in the same generation. Other inodes are skipped. Reply [`CommandReply::Tickets`].
     FlushBegin {
-        /// The inodes.
+        /// The inodes to flush.
         inodes: Vec<InodeId>,
-        /// Store these at their temporary key (a cycle of names, or the key is blocked by an
-        /// unlinked open file).
+        /// Whether to store the inodes under temporary S3 keys. That is needed if renames form a
+        /// cycle, or if an unlinked open file still uses the final key.
         via_temporary: bool,
     },
-    /// All primaries sealed: Sealing(g) → Flushing(g). Generation g+1 may be granted. Plans the
-    /// stores and logs their nonces. Reply [`CommandReply::Plans`].
+    /// Records that all primaries have sealed the generation being flushed. Each inode goes from
+    /// state Sealing to Flushing, and the next generation may be granted to writers. Plans the S3
+    /// requests and logs their nonces. Reply [`CommandReply::Plans`].
     FlushSealed(Vec<SealedInode>),
-    /// Seals failed or took too long: back to Dirty(g+1).
+    /// Aborts flushes whose seals failed or took too long. Each inode is dirty again, in the next
+    /// generation.
     FlushAbort(Vec<InodeId>),
-    /// Results of stores (§2, §9, §10). An inode becomes clean only if nothing above g was granted.
+    /// Records the results of the S3 requests of flushes (PROTOCOL §2, §9, §10). An inode becomes
+    /// clean only if no generation after the flushed one was granted.
     FlushCommit(Vec<FlushOutcome>),
-    /// Reports the high-water marks of fenced inodes (§4). Each size becomes the maximum of size
-    /// and mark, clipped by later truncates.
+    /// Reports the highest written end offset of each file that was fenced because its writer's
+    /// session ended (PROTOCOL §4). The file grows to that offset, unless a later truncate clips
+    /// it.
     Fenced(Vec<SealedInode>),
-    /// Deletes notices (by their keys in the queue) that every primary acknowledged.
+    /// Deletes queued messages to primaries ([`crate::flush::Notice`]) that every primary has
+    /// acknowledged. The numbers are their keys in the queue.
     NoticesDone(Vec<u64>),
-    /// Begins deletes: logs the nonce and marks the key as in flight. A lookup doesn't need this
-    /// command: it reports with `KeyDone` under the nonce in its `Resolve`. Reply
-    /// [`CommandReply::Keys`]: the keys whose delete may be sent.
+    /// Begins to delete S3 objects, given as (key, nonce): logs each nonce, and marks the key as
+    /// having a request in flight. A mere lookup of a key doesn't need this command, and reports
+    /// its result with `KeyDone`. Reply [`CommandReply::Keys`]: the keys whose DELETE may be sent.
     KeyBegin(Vec<(String, u128)>),
-    /// Begins the final checks (R32) of keys whose lost requests have expired. Works like
-    /// `KeyBegin`.
+    /// Begins the final check of S3 keys whose unanswered requests have expired, to see whether a
+    /// request took effect after all (R32). Works like `KeyBegin`.
     FinalCheckBegin(Vec<(String, u128)>),
-    /// Results of deletes and lookups, each with its nonce.
+    /// Records the results of deletes and lookups of S3 keys, each with the nonce of its request.
     KeyDone(Vec<(u128, AttemptResult)>),
-    /// Results of LIST and HEAD (§10).
+    /// Adds the objects that an S3 LIST or HEAD found to a directory (PROTOCOL §10).
     Ingest {
         /// The directory.
         dir: InodeId,
-        /// The state machine's sequence when the S3 call began. Names whose key changed since then
-        /// are skipped.
+        /// The state machine's count of applied commands when the S3 request began. Entries whose
+        /// key this cluster has changed since then are outdated, and are skipped.
         listed_at: u64,
-        /// The entries.
+        /// The entries that S3 returned.
         entries: Vec<IngestEntry>,
-        /// For a page of the listing: where it began, and where the next one begins (`None`:
-        /// complete). `None` for single HEADs.
+        /// The range of the listing that the entries cover. `None`: the entries come from single
+        /// HEADs.
         page: Option<IngestPage>,
     },
-    /// Full attributes of inodes that a LIST created, from HEADs.
+    /// Completes the attributes of inodes that were known only from an S3 listing, with the results
+    /// of HEAD requests.
     SetIngestAttrs(Vec<(InodeId, String, IngestAttrs)>),
-    /// Outside changes that revalidation found.
+    /// Applies changes that other programs made to objects in the bucket, which the leader found by
+    /// comparing files with S3.
     Adopt(Vec<Adopt>),
-    /// Flushes found another object, or none, where a file's clean bytes should be.
+    /// Records that flushes found a file's existing S3 object replaced or deleted, so that its
+    /// clean bytes are not where they should be.
     BaseChanged(Vec<BaseChange>),
-    /// The dirty ranges of a file whose base object is lost are in S3.
+    /// Records that the dirty ranges of a file were saved as separate S3 objects, because the
+    /// object with the file's clean bytes is lost.
     Rescued(Rescue),
-    /// One more step of pending directory renames: marks up to this many descendants to be moved.
+    /// Continues pending directory renames: marks up to this many inodes below the renamed
+    /// directories, so that their objects get moved to the new S3 keys.
     MoveStep(u32),
     /// Records that the replies to these S3 mutations were lost. Comes before the `FlushCommit` or
     /// `KeyDone` that reports the lookup. Unless the lookup finds its object, a request may still
     /// take effect later. While the leader waits for that, it repeats the command with the
     /// remaining time, so the next leader needn't start the wait anew.
     KeyDoubt(Vec<Doubt>),
-    /// Repairs what a check found, where it still applies.
+    /// Applies repairs that `ebb fsck` proposed. Skips those that are no longer needed.
     Repair(Vec<Repair>),
     /// Loads a part of a dump.
     Load(LoadStep, Vec<Record>),
@@ -258,38 +278,40 @@ pub enum Command {
     /// Deletes unlinked files on which no session has an open lease. A file with handles stays
     /// until they are closed.
     Reap(Vec<InodeId>),
-    /// Corrects the volume ids of up to this many more inodes, after a volume was made or removed.
+    /// Corrects the volume ids of up to this many more inodes, after a volume was created or
+    /// removed.
     Stamp(u32),
     /// Reports the bytes of each volume that data nodes hold, and brings the bill up to date.
     UsageScan(crate::bill::UsageScan),
-    /// Ends the grants to write these files, which may be deleted already (PROTOCOL R123).
+    /// Ends the write grants of these files. The files may be deleted already (PROTOCOL R123).
     EndGrants(Vec<InodeId>),
     /// Deletes the bill's lines of this hour, because the bucket has them now.
     ForgetHour(u64),
-    /// Replaces the user table, unless the present one has the same or a higher version.
+    /// Replaces the user table, unless the stored table has the same or a higher version.
     SetUserTable {
         /// The new user table.
         user_table: Box<UserTable>,
-        /// The version that the new table was derived from. The command is refused if that isn't
-        /// the present version. `None`: the table is a copy.
+        /// The version that the new table was derived from. The command is refused if the stored
+        /// table has another version. `None`: the new table is a copy, and needs no such check.
         after: Option<u64>,
     },
-    /// For clusters with several metadata shards.
+    /// A command that coordinates the metadata shards of a cluster that has several.
     Shard(ShardCommand),
-    /// Cancels the move of a group: a new epoch, which ends its freeze (PROTOCOL R25). Late
-    /// requests of the cancelled move name the old epoch, and are refused.
+    /// Cancels the move of a placement group to other cores. Starts a new epoch, in which the group
+    /// accepts writes again (PROTOCOL R25). Late requests of the cancelled move name the old epoch,
+    /// and are refused.
     Stay {
         /// The group.
         pg: PgId,
         /// Epoch that the decision is based on.
         from: PgEpoch,
     },
-    /// Forgets keys that no path could show, because they are no longer in the bucket (PROTOCOL
-    /// R77).
+    /// Forgets S3 keys that can't be mapped to a path, because their objects are no longer in the
+    /// bucket (PROTOCOL R77).
     UnmappableGone(Vec<String>),
-    /// S3 has begun this upload for a flush (R97).
+    /// Records that a flush has started this multipart upload in S3 (R97).
     UploadBegun(crate::flush::Upload),
-    /// The upload is complete, or aborted.
+    /// Records that this multipart upload was completed or aborted.
     UploadEnded(crate::flush::Upload),
     /// Takes back the changes of these inodes, and the deletes of these keys (R98).
     Revert {
@@ -302,16 +324,16 @@ pub enum Command {
     SetSizing(Option<Sizing>),
     /// Sets the wanted number of nodes. Refused unless automatic sizing is on.
     Resize(u32),
-    /// Ends jobs that are no longer held. Then removes up to this many names of jobs that have
-    /// ended.
+    /// Ends the jobs that are no longer held. Then removes up to this many directory entries of
+    /// ended jobs.
     JobStep(u32),
     /// Begins a new epoch and a new primary term in each group of which this core is the primary
     /// (PROTOCOL R96). Refused unless the map has this version.
     NewPrimaryTerm(CoreRef, MapVersion),
-    /// Extends the holds of all jobs by this many milliseconds: the leader has stalled, so their
-    /// holders couldn't reach it (PROTOCOL R101).
+    /// Extends the lifetime of all jobs by this many milliseconds. The leader has stalled, so the
+    /// clients that hold the jobs couldn't renew them (PROTOCOL R101).
     ExtendHolds(u64),
-    /// Makes a shutdown final (PROTOCOL R102). Refused if there is none.
+    /// Makes a shutdown final (PROTOCOL R102). Refused if no shutdown is in progress.
     ConfirmShutdown,
 }
 
@@ -324,66 +346,73 @@ pub enum ShardCommand {
     Follow {
         /// The map; `None`: no newer one.
         map: Option<ClusterMap>,
-        /// Wanted nodes, now and when the number was last above zero.
+        /// The wanted number of data nodes, and the last wanted number that was above zero.
         nodes: (u32, u32),
     },
-    /// Makes a session of the first metadata shard known here.
+    /// Copies a session that was opened in the first metadata shard into this shard.
     Admit {
         /// The session.
         session: SessionId,
-        /// Identity of its client.
+        /// The random identity of the session's client.
         client: u128,
         /// Shown in `ebb status`.
         label: String,
-        /// `None`: the client has the cluster key.
+        /// The token that the client authenticated with. `None`: the client has the cluster key.
         holder: Option<Holder>,
     },
-    /// Makes the groups of a pool that another metadata shard needs.
+    /// Creates the placement groups of this pool, because another metadata shard needs them.
     OpenPool(u16),
-    /// Makes the Raft group of this name a metadata shard, unless the shard has another group
-    /// already (PROTOCOL R68).
+    /// Registers the Raft group with this name as the metadata shard with this number, unless
+    /// another Raft group is registered for that shard (PROTOCOL R68).
     Found(u8, String),
-    /// Prepares the move of a name to another metadata shard (PROTOCOL R64).
+    /// Prepares a rename from this metadata shard to another: the first phase of a two-phase commit
+    /// (PROTOCOL R64).
     Prepare(Prepare),
-    /// Commits here a rename that another shard prepared, as a client's operation. Reply
-    /// [`CommandReply::Committed`].
+    /// Commits, in the destination shard, a rename that the source shard has prepared. The commit
+    /// counts as the client's operation. Reply [`CommandReply::Committed`].
     Commit {
-        /// The transaction, and this state machine's sequence when it began.
+        /// The transaction's id, and this state machine's count of applied commands when the
+        /// transaction began.
         tx: (u128, u64),
-        /// The payload that was prepared.
+        /// The encoded records of the inodes that move, as the source shard prepared them.
         payload: Vec<u8>,
         /// The session.
         session: SessionId,
         /// Its sequence.
         sequence: Sequence,
-        /// Remembered replies below this sequence may be deleted.
+        /// The client has the replies to all its requests with a lower sequence number, so the
+        /// state machine may delete its copies of those replies.
         answered_below: Sequence,
         /// The new directory and name.
         place: (InodeId, Name),
-        /// As in [`Op::Rename`].
+        /// The rename's flags, as in [`Op::Rename`].
         flags: u32,
     },
-    /// Ends a transaction that was prepared here: committed (`true`) or aborted.
+    /// Ends a rename transaction that this shard has prepared: committed (`true`) or aborted.
     Finish(u128, bool),
-    /// Asks whether a transaction was committed here. If not, it never will be. Reply
-    /// [`CommandReply::Decided`].
+    /// Asks whether this shard has committed a rename transaction. If not, the shard will never
+    /// commit it. Reply [`CommandReply::Decided`].
     Decide(u128),
-    /// Forgets committed transactions: the shard that prepared them knows the outcome.
+    /// Forgets committed rename transactions, because the shard that prepared them now knows the
+    /// outcome.
     Forget(Vec<u128>),
-    /// Takes messages from the outbox of a metadata shard.
+    /// Applies messages from the outbox of the metadata shard with this number.
     TakeMessages(u8, Vec<OutboxMessage>),
-    /// Deletes messages from the outbox, by number: the other shards have taken them.
+    /// Deletes the messages with these numbers from this shard's outbox, because their receivers
+    /// have applied them.
     MessagesTaken(Vec<u64>),
-    /// Refuses a client's operation, for a reason found outside the log, unless it was decided
-    /// before (PROTOCOL R70). Reply [`CommandReply::Op`].
+    /// Records `error` as the reply to a client's rename between shards, when the leader found the
+    /// error without this shard's state machine. If an earlier attempt of the same request already
+    /// has a recorded reply, that reply stays (PROTOCOL R70). Reply [`CommandReply::Op`].
     Refuse {
         /// The session.
         session: SessionId,
         /// Its sequence.
         sequence: Sequence,
-        /// Remembered replies below this sequence may be deleted.
+        /// The client has the replies to all its requests with a lower sequence number, so the
+        /// state machine may delete its copies of those replies.
         answered_below: Sequence,
-        /// The reply.
+        /// The error to reply with.
         error: FsError,
     },
 }
@@ -393,7 +422,7 @@ pub enum ShardCommand {
 pub struct Prepare {
     /// Random id of the transaction.
     pub tx: u128,
-    /// The shard that commits or aborts it.
+    /// The destination shard, which commits or aborts the transaction.
     pub to: u8,
     /// The old directory.
     pub parent: InodeId,
@@ -404,20 +433,21 @@ pub struct Prepare {
 /// Progress of a directory's listing.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct IngestPage {
-    /// Start of this page (empty: the first page).
+    /// The position in the S3 listing at which this page starts; empty for the first page.
     pub from: String,
     /// Start of the next page; `None`: the directory is complete.
     pub next: Option<String>,
 }
 
-/// Outcome of an operation. The server signs the grant and makes an `OpReply` of it.
+/// The state machine's result of a client's operation. The server turns it into an `OpReply`, and
+/// signs any grant in it.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum OpOutcome {
     /// Done.
     Done,
     /// The inode after the change.
     Attr(Attr),
-    /// An opened file: an unsigned grant.
+    /// A file was opened. The grant is not signed yet.
     Opened {
         /// Attributes.
         attr: Attr,
@@ -428,9 +458,9 @@ pub enum OpOutcome {
         /// Whether Create made the file.
         created: bool,
     },
-    /// A job.
+    /// The job that the session now holds.
     Job(JobInfo),
-    /// A batch.
+    /// The result of a batch of changes in delegated directories.
     Applied(crate::batch::Applied),
 }
 
@@ -441,21 +471,21 @@ pub enum CommandReply {
     Done,
     /// Outcome of a client's operation.
     Op(FsResult<OpOutcome>),
-    /// A session.
+    /// The id of the session that was opened.
     Session(FsResult<SessionId>),
-    /// A registered node.
+    /// The id of the data node that has registered.
     Node(FsResult<NodeId>),
     /// An internal command was refused; the text has the reason.
     Refused(String),
     /// Flushes that have begun.
     Tickets(Vec<FlushTicket>),
-    /// Plans, in the order of the sealed inodes.
+    /// The plan for each sealed inode's flush, in the order of the command's inodes.
     Plans(Vec<FlushPlan>),
-    /// Keys whose request may be sent.
+    /// The S3 keys whose request the leader may now send.
     Keys(Vec<String>),
     /// Whether a transaction was committed.
     Decided(bool),
-    /// Outcome of a client's rename from another shard, and whether this transaction did it. If
-    /// not, the outcome is the remembered one of an earlier transaction.
+    /// The outcome of a client's rename from another shard, and whether this transaction performed
+    /// the rename. If not, the outcome is the recorded reply of an earlier attempt.
     Committed(FsResult<OpOutcome>, bool),
 }

@@ -9,11 +9,13 @@
 use crate::attr::{FileKind, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Version of the format; a reader refuses a higher one.
+/// Version of the dump format. A reader refuses a dump with a higher version.
 pub const DUMP_VERSION: u32 = 1;
-/// Maximum number of records in one page or call, so that the longest ones fit into a frame.
+/// Maximum number of records in one page or call. Chosen so that this many of the longest records
+/// fit into a frame.
 pub const RECORDS_MAX: usize = 500;
-/// Maximum size of a record: a path, a key, a link's target, all escaped.
+/// Maximum size of a record's line in bytes: enough for a path, an S3 key and a symlink target, all
+/// escaped.
 pub const RECORD_BYTES_MAX: usize = 64 << 10;
 
 fn is_false(b: &bool) -> bool {
@@ -23,25 +25,25 @@ fn is_zero(n: &u32) -> bool {
     *n == 0
 }
 
-/// First line.
+/// The first line of a dump.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Head {
-    /// [`DUMP_VERSION`].
+    /// The version of the dump's format: [`DUMP_VERSION`].
     pub ebb_dump: u32,
-    /// The cluster, as text.
+    /// The cluster's id, as text.
     pub cluster: String,
-    /// The leader's clock, ns since 1970.
+    /// When the dump began by the leader's clock, in ns since 1970.
     pub taken_ns: i64,
     /// About how many records follow.
     pub records: u64,
 }
 
-/// Last line.
+/// The last line of a dump, which proves that the dump is complete.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct End {
-    /// Number of records.
+    /// Number of records in the dump.
     pub end: u64,
-    /// Number of records with `unstored`.
+    /// Number of files whose latest data was only on data nodes ([`Record::unstored`]).
     pub unstored: u64,
     /// CRC-32C of all lines before, line feeds included.
     pub crc32c: u32,
@@ -61,17 +63,17 @@ pub struct End {
 )]
 #[serde(deny_unknown_fields)]
 pub struct Object {
-    /// Its key.
+    /// The object's S3 key.
     pub key: String,
-    /// Its etag.
+    /// The object's etag.
     pub etag: String,
-    /// Its length.
+    /// The object's length in bytes.
     pub length: u64,
     /// How many bytes from the object's start the file uses; a truncate has removed the rest.
     pub valid: u64,
 }
 
-/// A name and its inode.
+/// One line of a dump: a path and the attributes of its inode.
 #[derive(
     Clone,
     Debug,
@@ -97,7 +99,7 @@ pub struct Record {
     /// Group.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub gid: u32,
-    /// Bytes; 0 for directories.
+    /// The file's size in bytes; 0 for a directory.
     pub size: u64,
     /// Last access, ns since 1970.
     pub atime: Time,
@@ -108,22 +110,23 @@ pub struct Record {
     /// Target of a symbolic link.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub target: Vec<u8>,
-    /// The object with its bytes; for a directory its marker.
+    /// The S3 object with the file's bytes, or the directory's marker object.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub object: Option<Object>,
-    /// Known only from a listing: the attributes must still be read from the object.
+    /// Whether the file is known only from an S3 listing, so that its attributes must still be read
+    /// from the object.
     #[serde(default, skip_serializing_if = "is_false")]
     pub unseen: bool,
-    /// The object is not at the path, or lacks these attributes.
+    /// Whether the object is at another key than the path implies, or lacks these attributes.
     #[serde(default, skip_serializing_if = "is_false")]
     pub dirty: bool,
-    /// Data nodes had bytes of it that the bucket didn't have.
+    /// Whether data nodes had bytes of the file that the bucket didn't have.
     #[serde(default, skip_serializing_if = "is_false")]
     pub unstored: bool,
-    /// Its data was lost with a node.
+    /// Whether the file's data was lost with a data node.
     #[serde(default, skip_serializing_if = "is_false")]
     pub lost: bool,
-    /// For a directory: everything below its prefix is known.
+    /// Whether the inode is a directory whose keys in S3 are all known.
     #[serde(default, skip_serializing_if = "is_false")]
     pub listed: bool,
     /// The object has metadata of other programs ([`crate::flush::IngestAttrs::foreign`]).
@@ -137,25 +140,25 @@ pub struct Record {
 /// A page of a dump.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct DumpPage {
-    /// Number of the dump, for the next call.
+    /// The number that identifies this dump. The caller passes it to get the next page.
     pub dump: u64,
-    /// The cluster.
+    /// The cluster's id, as text.
     pub cluster: String,
     /// When the dump began.
     pub taken: Time,
     /// Number of inodes.
     pub inodes: u64,
-    /// Names, directories before their entries.
+    /// The records of this page. A directory comes before its entries.
     pub records: Vec<Record>,
     /// Where the next page begins; `None`: this is the last one.
     pub next: Option<Vec<u8>>,
 }
 
-/// Steps of a load.
+/// The steps of loading a dump into an empty namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum LoadStep {
-    /// Allows nothing but loads from now on. Refused unless the namespace is empty and has no
-    /// session. Repeated, it continues an unfinished load.
+    /// Begins the load: from now on only load commands are accepted. Refused unless the namespace
+    /// is empty and has no session. If a load is unfinished, this step continues it.
     Begin,
     /// Loads records; skips those whose name exists already.
     Records,

@@ -44,7 +44,7 @@ pub enum FsError {
     /// ENOSPC.
     #[error("no space left")]
     NoSpace,
-    /// EIO, and why.
+    /// EIO, with a text that gives the cause.
     #[error("input/output error: {0}")]
     Io(String),
     /// EOPNOTSUPP.
@@ -62,10 +62,11 @@ pub enum FsError {
     /// The session has expired or never existed: open a new one (PROTOCOL §5).
     #[error("the session has expired")]
     SessionExpired,
-    /// The reply to this sequence was deleted, because the client had confirmed it.
+    /// The request is a late retry: the server has deleted the reply for this sequence number,
+    /// because the client had confirmed receiving it.
     #[error("request is too old")]
     TooOld,
-    /// This server doesn't lead; the leader's address, if known.
+    /// This metadata server isn't the leader. Contains the leader's address, if known.
     #[error("not the leader")]
     NotLeader(Option<String>),
     /// S3 does not answer now. The client library retries; its user sees a delay, then EIO.
@@ -98,7 +99,8 @@ pub enum FsError {
     /// EDQUOT.
     #[error("quota exceeded")]
     QuotaExceeded,
-    /// Another metadata shard is responsible ([`crate::shards`]). The client asks it.
+    /// The request belongs to another metadata shard ([`crate::shards`]). The client sends it
+    /// again, to that shard.
     #[error("metadata shard {shard} is responsible")]
     Elsewhere {
         /// The responsible metadata shard.
@@ -112,10 +114,11 @@ pub enum FsError {
     /// EROFS.
     #[error("the cluster is read-only: only files of jobs can be changed")]
     ReadOnly,
-    /// EACCES: S3 refuses until a person changes something, for this reason.
+    /// EACCES: S3 refuses the request, and will until an operator fixes the cause. The text gives
+    /// the cause.
     #[error("{0}")]
     S3Refused(String),
-    /// EACCES: the caller's token doesn't allow it, for this reason.
+    /// EACCES: the caller's token doesn't allow the request. The text gives the reason.
     #[error("permission denied: {0}")]
     Denied(String),
     /// EBUSY.

@@ -14,15 +14,18 @@ pub struct FlushTicket {
     pub inode: InodeId,
     /// Its kind.
     pub kind: FileKind,
-    /// The generation to seal (files only): at every primary below `alloc_limit`, if `needs_seal`.
+    /// The generation that the flush stores (files only). If `needs_seal`, the leader seals it at
+    /// the primary of every stripe below `alloc_limit`.
     pub generation: Generation,
     /// Whether nodes may have dirty data. False: only attributes or the name changed.
     pub needs_seal: bool,
-    /// End of the range whose primaries are sealed.
+    /// The file offset below which writes may have been granted. The primaries of all stripes below
+    /// it must seal.
     pub alloc_limit: u64,
 }
 
-/// Seconds for which S3 accepts the short-lived PUT of a small object (R32).
+/// Validity of the signature of a small object's PUT, in seconds. S3 refuses the PUT afterwards,
+/// which bounds how late a lost request can take effect (R32).
 pub const SHORT_LIVED_PUT_S: u64 = 40;
 /// Maximum size of a PUT that counts as short-lived. S3 checks a signature before it reads the
 /// request's body. So a larger PUT may take effect long after it has expired, unless its sender is
@@ -32,7 +35,7 @@ pub const SHORT_LIVED_PUT_BYTES_MAX: u64 = 1 << 20;
 /// S3's work on a request that it has accepted.
 pub const SHORT_LIVED_PUT_LANDS_MS: u64 = (SHORT_LIVED_PUT_S + 10) * 1_000;
 
-/// Result of the seals of an inode.
+/// The combined replies of all primaries that sealed an inode.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct SealedInode {
     /// The inode.
@@ -41,9 +44,10 @@ pub struct SealedInode {
     pub generation: Generation,
     /// Whether a primary has dirty extents of the generation.
     pub has_data: bool,
-    /// Highest byte written at any primary (for expired sessions that sent no commit).
+    /// The highest end offset of a write at any primary. Gives the file's size if a writer's
+    /// session expired before it committed.
     pub high_water: u64,
-    /// 128 random bits for the attempt, made by the leader.
+    /// 128 random bits from the leader, which identify this attempt to write the S3 object.
     pub nonce: u128,
     /// When the PUT expires: [`SHORT_LIVED_PUT_S`] from now, in seconds since 1970 by S3's clock. `None`:
     /// S3 doesn't support short-lived requests.
@@ -53,10 +57,12 @@ pub struct SealedInode {
 /// The leader's task for a sealed inode. It is logged with its nonce before any S3 call.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum FlushPlan {
-    /// Nothing: S3 has it all, and the state machine made the inode clean in the same command.
+    /// No S3 request is needed: S3 already has the whole inode, and the state machine has marked it
+    /// clean.
     Clean,
-    /// The key is busy, or has the clean bytes of another inode: flush `blocker` first (to a
-    /// temporary key if it is blocked itself), then begin again. The inode is dirty again.
+    /// The target S3 key has a request in flight, or holds the clean bytes of another inode. The
+    /// inode is dirty again. The leader flushes `blocker` first (to a temporary key if `blocker` is
+    /// blocked too), and then starts over.
     Blocked {
         /// The inode to flush first; `None`: an S3 mutation of the key is in flight.
         blocker: Option<InodeId>,
@@ -66,11 +72,11 @@ pub enum FlushPlan {
     /// Clean bytes of the file are lost (R36): store its dirty ranges as separate objects below the
     /// key. Ends with `Rescued` or `FlushAbort`.
     Rescue(Box<StorePlan>),
-    /// Nothing: the inode was unlinked meanwhile, or its flush was aborted.
+    /// No S3 request is needed: the inode was unlinked meanwhile, or its flush was aborted.
     Gone,
 }
 
-/// An object to write.
+/// All that the leader needs to write one inode's object to S3.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct StorePlan {
     /// The inode.
@@ -81,9 +87,10 @@ pub struct StorePlan {
     pub attr: Attr,
     /// Target key, relative to the prefix.
     pub key: String,
-    /// Condition from the key's state.
+    /// The precondition of the S3 request, derived from what the key is known to hold.
     pub condition: PutCondition,
-    /// The nonce of this attempt.
+    /// The random id of this attempt, by which the leader can recognise the object if S3's reply is
+    /// lost.
     pub nonce: u128,
     /// The file's layout before this flush, which says where the clean bytes are.
     pub layout: FileLayout,
@@ -95,22 +102,26 @@ pub struct StorePlan {
     pub target: Option<Vec<u8>>,
     /// Extended attributes, for the object's metadata.
     pub xattrs: Xattrs,
-    /// For a file with several names: its tag, for the object's metadata.
+    /// Identifies a file with hard links in the metadata of its objects. `None` for a file with one
+    /// name.
     pub link: Option<LinkVersion>,
     /// Whether the old object has headers or metadata from other programs, or is a directory marker
     /// with content. The new object keeps all of these (R76).
     pub foreign: bool,
-    /// Whether to use a multipart upload, whatever the size. A PUT could produce the very etag that
-    /// the condition of a lost request names (docs/change/PROTOCOL.md, R79).
+    /// Whether to use a multipart upload even for a small object. A plain PUT could produce the
+    /// etag that an earlier, unanswered request has as its If-Match condition, and so let that
+    /// request take effect (docs/change/PROTOCOL.md, R79).
     pub in_parts: bool,
-    /// For a short-lived PUT: when it expires, as in [`SealedInode::expires_s`].
+    /// When the PUT's signature expires, in seconds since 1970 by S3's clock. `None`: the PUT is
+    /// not short-lived.
     pub expires_s: Option<u64>,
 }
 
-/// How a plan is executed.
+/// The kind of S3 request that writes the object of a [`StorePlan`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Way {
-    /// A PUT by the leader: of a marker, a link, an empty file, or a file with only inline data.
+    /// A PUT by the leader: of a directory marker, a symlink, an empty file, or a file with only
+    /// inline data.
     LeaderPut,
     /// A server-side copy with new metadata.
     Copy,
@@ -137,7 +148,8 @@ impl StorePlan {
         } else if !self.is_on_nodes() {
             Way::LeaderPut
         } else if size > STRIPE_BYTES {
-            // Larger objects always have parts. So it is known where their checksums are.
+            // An object larger than a stripe is always uploaded in parts, so that readers know
+            // where to find its checksums.
             Way::Multipart
         } else if !self.has_data && self.layout.backing.is_some() {
             Way::Copy
@@ -150,9 +162,9 @@ impl StorePlan {
 /// A multipart upload of this cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Archive, Serialize, Deserialize)]
 pub struct Upload {
-    /// Its key, relative to the prefix.
+    /// The upload's S3 key, relative to the cluster's prefix.
     pub key: String,
-    /// S3's id of it.
+    /// The upload id that S3 assigned.
     pub id: String,
 }
 
@@ -165,37 +177,41 @@ pub struct FlushOutcome {
     pub generation: Generation,
     /// Nonce of the request.
     pub nonce: u128,
-    /// The result; if it was in doubt, after a lookup (I3).
+    /// The request's result. If S3's reply left the result unknown, the leader has looked the key
+    /// up first (I3).
     pub result: AttemptResult,
 }
 
-/// The settled result of an S3 mutation.
+/// The result of an S3 PUT, copy or delete, after a lookup of the key if the reply left doubt.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum AttemptResult {
-    /// Our object is at the key (confirmed, or found by its nonce).
+    /// This cluster's object is at the key: S3 confirmed the request, or a lookup found the
+    /// request's nonce.
     Stored {
-        /// Its etag.
+        /// The stored object's etag.
         etag: String,
-        /// Its length.
+        /// The stored object's length in bytes.
         length: u64,
     },
     /// The request had no effect, for this reason. The inode is dirty again and retried later.
     Failed(String),
     /// Another writer's object is at the key and keeps the name (PROTOCOL §9).
     Foreign(ForeignObject),
-    /// The key should have our object and has none: it was deleted outside. The key's state becomes
-    /// Absent; the inode stays dirty and is flushed again.
+    /// The key should hold this cluster's object, but another program has deleted the object. The
+    /// key's state becomes Absent; the inode stays dirty and is flushed again.
     Missing,
-    /// The object of an earlier request, which was given up, is at the key: it landed late (R33).
+    /// The key holds the object of an earlier request that the leader had given up, and that took
+    /// effect late (R33).
     LeftOver(LeftOver),
-    /// Still in doubt after the lookup: the key stays unsettled, and is looked up again later.
+    /// Even a lookup didn't show whether the request took effect. The key is looked up again later.
     Ambiguous,
     /// A delete happened (or the key was already absent).
     Deleted,
 }
 
 impl AttemptResult {
-    /// The result of an outcome that needs no lookup.
+    /// Converts the outcome of an S3 request into a final result. `None`: the key must be looked up
+    /// first.
     pub fn from_outcome(outcome: &StoreOutcome, length: u64) -> Option<Self> {
         match outcome {
             StoreOutcome::Stored { etag, .. } => Some(Self::Stored { etag: etag.clone(), length }),
@@ -209,71 +225,72 @@ impl AttemptResult {
     }
 }
 
-/// An object of a request that was given up and landed late.
+/// An object from an S3 request that the leader had given up, and that took effect late.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct LeftOver {
     /// Nonce of the request.
     pub nonce: u128,
-    /// Etag of its object.
+    /// The object's etag.
     pub etag: String,
-    /// Bytes of its object.
+    /// The object's length in bytes.
     pub length: u64,
 }
 
-/// A flush found another object, or none, where a file's clean bytes should be.
+/// A flush's report that the S3 object with a file's clean bytes was replaced or deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct BaseChange {
     /// The inode.
     pub inode: InodeId,
-    /// Key of the object that should be there.
+    /// The S3 key of the expected object.
     pub key: String,
-    /// Etag of that object.
+    /// The etag of the expected object.
     pub etag: String,
-    /// The state of the key instead.
+    /// What the key holds instead of the expected object.
     pub found: BaseFound,
 }
 
-/// The state of a key that no longer has a file's object.
+/// What an S3 key holds in place of the object that a file expects there.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum BaseFound {
     /// An object of one of our own requests, which took effect late.
     LeftOver(LeftOver),
     /// An object of another program.
     Foreign(ForeignObject),
-    /// Nothing.
+    /// The key holds no object.
     Gone,
 }
 
-/// The dirty ranges of a file whose base object is lost are stored in S3.
+/// A report that a file's dirty ranges were saved as separate S3 objects, because the object with
+/// the file's clean bytes is lost.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Rescue {
     /// The inode.
     pub inode: InodeId,
     /// The generation that was sealed.
     pub generation: Generation,
-    /// The ranges.
+    /// The dirty ranges that were saved.
     pub ranges: Vec<RescuedRange>,
 }
 
-/// A dirty range at `<key of the file>/<offset>-<length>`.
+/// A dirty range that was saved as the S3 object `<key of the file>/<offset>-<length>`.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct RescuedRange {
-    /// Where it begins in the file.
+    /// The range's byte offset in the file.
     pub offset: u64,
-    /// Bytes.
+    /// The range's length in bytes.
     pub length: u64,
-    /// Etag of its object.
+    /// The etag of the object that holds the range.
     pub etag: String,
 }
 
-/// An object that is not ours, with the attributes its metadata names.
+/// An S3 object that another program wrote, with the file attributes from its metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ForeignObject {
     /// Etag.
     pub etag: String,
     /// Bytes.
     pub size: u64,
-    /// Attributes from its metadata, or defaults.
+    /// The file attributes from the object's metadata, with defaults for the missing ones.
     pub attrs: IngestAttrs,
 }
 
@@ -290,9 +307,10 @@ pub struct IngestAttrs {
     pub gid: u32,
     /// Modification time (from the metadata, else Last-Modified).
     pub mtime: crate::attr::Time,
-    /// Attributes that few objects have.
+    /// Symlink target, extended attributes and hard link tag, which few objects have.
     pub more: More,
-    /// True: from a HEAD. False: from a LIST; a HEAD is due before any client sees them.
+    /// Whether the attributes come from a HEAD. If false they come from a LIST, and a HEAD must
+    /// complete them before a client sees them.
     pub complete: bool,
     /// Whether the object has more metadata than Ebbtide writes for a file.
     pub foreign: bool,
@@ -302,7 +320,7 @@ pub struct IngestAttrs {
 /// entries stay readable: in those, the field is an `Option` with only the target.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum More {
-    /// Nothing.
+    /// The object has no such attributes.
     None,
     /// Target of a symlink.
     Target(Vec<u8>),
@@ -312,14 +330,15 @@ pub enum More {
     Several(Box<Several>),
 }
 
-/// See [`More::Several`].
+/// The rare attributes of an object that has more than one of them, or is a hard link
+/// ([`More::Several`]).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Several {
     /// Target of a symlink.
     pub target: Option<Vec<u8>>,
     /// Extended attributes.
     pub xattrs: Xattrs,
-    /// The file of which the object is one name.
+    /// Identifies the file, if the object is one of its hard links.
     pub link: Option<LinkTag>,
 }
 
@@ -329,19 +348,20 @@ pub struct Several {
 pub struct LinkVersion {
     /// The file's inode.
     pub file: u64,
-    /// Its content ([`ContentId`](ebb_dataplane_protocol::ContentId)).
+    /// The file's [`ContentId`](ebb_dataplane_protocol::ContentId).
     pub content: u64,
-    /// The version of its attributes.
+    /// The version of the file's attributes.
     pub meta_version: u64,
 }
 
-/// Identifies the file that an object's valid mark names. Objects with equal tags are one file.
+/// Identifies the hard-linked file that an S3 object belongs to, from the object's metadata.
+/// Objects with equal tags are names of one file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct LinkTag(pub [u8; 32]);
 
 impl More {
-    /// `target`: of a symlink. `xattrs` may be empty. `link`: for objects of a file with several
-    /// names.
+    /// Picks the smallest variant that holds a symlink's `target`, the extended attributes, and the
+    /// `link` tag of a hard-linked file.
     pub fn of(target: Option<Vec<u8>>, xattrs: Xattrs, link: Option<LinkTag>) -> Self {
         match (target, xattrs.is_empty(), link) {
             (None, true, None) => Self::None,
@@ -369,7 +389,7 @@ impl More {
         }
     }
 
-    /// The file of which the object is one name.
+    /// Identifies the file, if the object is one of its hard links.
     pub fn link(&self) -> Option<LinkTag> {
         match self {
             Self::Several(several) => several.link,
@@ -383,18 +403,19 @@ impl More {
 pub struct IngestEntry {
     /// Name in the directory.
     pub name: Vec<u8>,
-    /// The object. For a directory without a marker either `None`, or the marker's key without an
-    /// etag. That key says where the directory was found: a directory above it may have moved
-    /// since.
+    /// The entry's S3 object. A directory without a marker object has either `None`, or the key
+    /// that its marker would have, with an empty etag. The key records where the directory was
+    /// found, because a parent directory may have been renamed since.
     pub object: Option<IngestObject>,
     /// Attributes.
     pub attrs: IngestAttrs,
 }
 
-/// An object behind an entry.
+/// The S3 object that a LIST or HEAD found for a directory entry.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct IngestObject {
-    /// Its key, relative to the prefix (a marker's ends in `/`).
+    /// The object's key, relative to the cluster's prefix. The key of a directory marker ends in
+    /// `/`.
     pub key: String,
     /// Etag.
     pub etag: String,
@@ -403,28 +424,30 @@ pub struct IngestObject {
 }
 
 impl IngestObject {
-    /// For a directory that was found at this key without a marker.
+    /// Returns the placeholder for a directory that was found at `key` and has no marker object.
     pub fn none_at(key: String) -> Self {
         Self { key, etag: String::new(), size: 0 }
     }
 }
 
-/// A message to the primaries of an inode, kept until all of them have acknowledged it.
+/// A message from the metadata leader to the primaries of an inode. The state machine keeps it in a
+/// queue until all these primaries have acknowledged it.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Notice {
-    /// A flush committed.
+    /// A flush was committed, so the primaries may mark the flushed data clean.
     FlushDone {
         /// The inode.
         inode: InodeId,
         /// The generation.
         generation: Generation,
-        /// New content.
+        /// The file's content id after the flush.
         content: ContentId,
-        /// Old content.
+        /// The file's content id before the flush.
         old_content: ContentId,
-        /// Valid bytes of the new backing.
+        /// Number of bytes of the new S3 object that belong to the file.
         valid_bytes: u64,
-        /// Valid bytes of the old content when the object was made.
+        /// Number of bytes of the old content that belonged to the file when the new object was
+        /// written.
         old_valid_bytes: u64,
         /// End of the range whose primaries get the notice.
         alloc_limit: u64,
@@ -443,7 +466,8 @@ pub enum Notice {
     ApplyLayout {
         /// The inode.
         inode: InodeId,
-        /// When the notice is done, all pending truncates up to this generation are acknowledged.
+        /// Once all primaries have acknowledged this message, the pending truncates up to this
+        /// generation count as applied.
         generation: Generation,
         /// End of the range whose primaries get the notice.
         alloc_limit: u64,
@@ -455,7 +479,8 @@ pub enum Notice {
         /// End of the range whose primaries get the notice.
         alloc_limit: u64,
     },
-    /// A session with a write grant has expired: seal this generation, take the size from the seal.
+    /// A session with a write grant has expired. The primaries seal this generation to refuse late
+    /// writes, and their replies give the file's size.
     Fence {
         /// The inode.
         inode: InodeId,
@@ -479,14 +504,14 @@ impl Notice {
     }
 }
 
-/// Pending work on a key.
+/// A delete or lookup that the leader has yet to do for an S3 key.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct KeyWork {
     /// The key, relative to the prefix.
     pub key: String,
     /// The kind of work.
     pub kind: KeyWorkKind,
-    /// Condition of the request, from the key's state.
+    /// The precondition of the S3 request, derived from what the key is known to hold.
     pub condition: PutCondition,
 }
 
@@ -495,24 +520,25 @@ pub struct KeyWork {
 pub enum KeyWorkKind {
     /// Delete the object.
     Delete,
-    /// The final check: requests that were given up have expired, so check whether one of them took
-    /// effect. Report `LeftOver` if one did, `Failed` if the lookup failed, else `Deleted`. Begins
-    /// with `FinalCheckBegin`.
+    /// Looks the key up a last time, after all requests that the leader gave up have expired. The
+    /// worker begins with `FinalCheckBegin`, and reports `LeftOver` if such a request took effect,
+    /// `Failed` if the lookup failed, and else `Deleted`.
     FinalCheck,
-    /// A request's outcome is unknown (leader died, reply lost): look it up (HEAD, nonce) and
-    /// report.
+    /// Finds out whether a request took effect after its reply was lost or the leader died. The
+    /// worker sends a HEAD, compares the object's nonce, and reports the result.
     Resolve {
-        /// Nonces of our requests whose object may be there, newest last.
+        /// The nonces of this cluster's requests that may have written the key, newest last.
         nonces: Vec<u128>,
-        /// The inode of the attempt, if it was a flush.
+        /// The flushed inode, if the request belonged to a flush.
         inode: Option<InodeId>,
-        /// The generation of that flush.
+        /// The generation that the flush stored.
         generation: Generation,
         /// The length the object would have.
         length: u64,
-        /// How the store was sent. `None`: the request was a delete.
+        /// The kind of S3 request that wrote the object. `None`: the request was a delete.
         way: Option<Way>,
-        /// The last logged [`Doubt::valid_ms`]. `None`: the request is not in doubt yet.
+        /// For how many more ms S3 may apply the request, as last logged ([`Doubt::valid_ms`]).
+        /// `None`: no lost reply was logged yet.
         valid_ms: Option<u64>,
     },
 }
@@ -520,13 +546,14 @@ pub enum KeyWorkKind {
 /// An S3 mutation whose reply was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Doubt {
-    /// The attempt.
+    /// The nonce that identifies the request.
     pub nonce: u128,
-    /// For how long S3 may still apply the request: its signature is valid so long.
+    /// For how many more ms S3 may apply the request: the remaining validity of its signature.
     pub valid_ms: u64,
 }
 
-/// An outside change that the leader found.
+/// A change that another program made to a file's object in S3, and that the namespace should take
+/// over.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Adopt {
     /// The inode.

@@ -7,63 +7,64 @@
 use crate::admin::Totals;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Time between two samples.
+/// Time between two samples of the cluster's load, in ms.
 pub const SAMPLE_MS: u64 = 2_000;
 /// Samples and decisions are forgotten at this age.
 pub const KEPT_MS: u64 = 3_600_000;
-/// Samples of this age are thinned out, to one in [`THIN_MS`].
+/// Age in ms from which samples are merged, to one per [`THIN_MS`].
 const FINE_MS: u64 = 300_000;
 const THIN_MS: u64 = 10_000;
 /// Maximum number of samples. An hour has fewer, unless the clock is wrong.
 const SAMPLES_MAX: usize = 600;
-/// With more decisions in an hour, the oldest are forgotten.
+/// Maximum number of sizing decisions that are kept. Beyond it, the oldest are dropped.
 const DECISIONS_MAX: usize = 256;
-/// A longer reason is truncated.
+/// Maximum number of characters in the reason of a sizing decision. A longer reason is truncated.
 const REASON_CHARS_MAX: usize = 200;
 
-/// The cluster at one moment.
+/// The cluster's size, dirty data and request counters at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Sample {
-    /// When, in ms since 1970.
+    /// The time of the sample, in ms since 1970.
     pub at_ms: u64,
     /// Data nodes that serve, or still drain.
     pub nodes: u32,
     /// The peak of dirty bytes since the previous sample.
     pub dirty_bytes: u64,
-    /// S3 failed at some time since the sample before.
+    /// Whether an S3 request failed since the previous sample.
     pub s3_failing: bool,
-    /// Running totals. They restart at 0 with each new leader.
+    /// Cumulative request counters. They restart at 0 with each new leader.
     pub totals: Totals,
 }
 
 /// A change of the wanted number of data nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
 pub struct Decision {
-    /// When, in ms since 1970.
+    /// The time of the decision, in ms since 1970.
     pub at_ms: u64,
-    /// The number before.
+    /// The wanted number of data nodes before the decision.
     pub from: u32,
-    /// The new number.
+    /// The wanted number of data nodes after the decision.
     pub to: u32,
-    /// Why, for people.
+    /// The reason for the decision, as a text for operators.
     pub reason: String,
-    /// The controller only said what it would do.
+    /// Whether the controller only reported the decision, and didn't carry it out.
     pub dry_run: bool,
 }
 
-/// Samples and decisions, oldest first.
+/// The load samples and sizing decisions of the last hour, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct History {
-    /// The time of the reply, by the same clock.
+    /// The time of the reply, in ms since 1970, by the clock that dated the samples.
     pub now_ms: u64,
-    /// The samples.
+    /// The samples of the cluster's load, oldest first.
     pub samples: Vec<Sample>,
-    /// The decisions.
+    /// The changes of the wanted number of data nodes, oldest first.
     pub decisions: Vec<Decision>,
 }
 
 impl History {
-    /// Adds a sample, and forgets what is old.
+    /// Adds a sample. Drops samples and decisions older than an hour, and merges samples older than
+    /// five minutes.
     pub fn sample(&mut self, sample: Sample) {
         let age = |at_ms: u64| sample.at_ms.saturating_sub(at_ms);
         self.decisions.retain(|decision| age(decision.at_ms) <= KEPT_MS);
@@ -82,7 +83,8 @@ impl History {
         self.samples.drain(..self.samples.len().saturating_sub(SAMPLES_MAX));
     }
 
-    /// Adds a decision, unless it changes nothing, or a dry run repeats its last one.
+    /// Adds a sizing decision. Ignores a decision that leaves the number of nodes unchanged, and a
+    /// dry run with the same result as the previous dry run.
     pub fn decide(&mut self, mut decision: Decision) {
         let repeats = |last: &Decision| last.dry_run && decision.dry_run && last.to == decision.to;
         if decision.from == decision.to || self.decisions.last().is_some_and(repeats) {
@@ -93,7 +95,8 @@ impl History {
         self.decisions.drain(..self.decisions.len().saturating_sub(DECISIONS_MAX));
     }
 
-    /// How much a total has grown over all samples.
+    /// Returns how much the counter that `total` selects has grown from the first sample to the
+    /// last.
     pub fn growth(&self, total: impl Fn(&Totals) -> u64) -> u64 {
         let pairs = self.samples.iter().zip(self.samples.iter().skip(1));
         pairs.map(|(a, b)| total(&b.totals).saturating_sub(total(&a.totals))).sum()

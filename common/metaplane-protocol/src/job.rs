@@ -1,29 +1,31 @@
-//! Jobs: directories that live as long as they are held (docs/use/JOBS.md).
+//! Jobs: temporary directories that exist only as long as a client holds them (docs/use/JOBS.md).
 
 use crate::attr::{Attr, Time};
 use ebb_dataplane_protocol::{InodeId, PgCount, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// The reserved name in the root. Lookups find it, and listings don't show it.
+/// The name in the root directory that Ebbtide reserves for itself. Lookups find it, and listings
+/// don't show it.
 pub const RESERVED: &[u8] = b".ebb";
 /// The name below [`RESERVED`] of the directory with all live jobs.
 pub const JOBS: &[u8] = b"jobs";
-/// Prefix of the objects of job files that data nodes couldn't keep. The cluster's incarnation and
-/// a slash follow.
+/// The S3 key prefix under which files of jobs are stored when data nodes can't keep them. The
+/// cluster's incarnation and a slash follow.
 pub const SPILLED: &str = ".ebb/jobs/";
 /// Maximum number of jobs, including those whose files are being removed.
 pub const JOBS_MAX: usize = 1_024;
-/// Files of jobs are given up when their node was cut off for this time. The node's lease comes
-/// before that: together 10 s of silence.
+/// Time in ms from the end of an unreachable node's lease until the job files on that node are
+/// given up. With the lease, that makes 10 s of silence.
 pub const CUT_OFF_WAIT_MS: u64 = 6_500;
-/// Maximum length of a label in bytes. A label has letters, digits, `.`, `_` and `-`.
+/// Maximum length of a job's label in bytes. A label has letters, digits, `.`, `_` and `-`.
 pub const LABEL_BYTES_MAX: usize = 64;
-/// How the label of a pod's inline volume begins.
+/// The prefix of the label of a job that backs a Kubernetes pod's inline volume.
 pub const POD_LABEL: &str = "pod.";
 /// Maximum time for which a job lives without its holder, in ms: 30 days.
 pub const HOLD_MS_MAX: u64 = 30 * 24 * 3_600 * 1_000;
 
-/// What a tmpfile is created for. The rules of jobs apply to the file even before it has a name.
+/// The kind of directory that a tmpfile is meant for. The limits and placement of jobs apply to the
+/// file even before it has a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Purpose {
     /// A directory outside of jobs.
@@ -35,7 +37,7 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    /// The purpose of new files in a directory.
+    /// Returns the kind of directory that `dir` is, for the files created in it.
     pub fn of(dir: &Attr) -> Self {
         match (dir.in_job, dir.inode.pool()) {
             (false, _) => Self::Bucket,
@@ -51,51 +53,52 @@ impl Purpose {
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
 pub struct JobHints {
-    /// The job waits for single requests, not for many at a time. Its files have one copy, in the
-    /// memory of a data node if there is room. They are lost if that node's machine reboots.
+    /// Whether the job depends on the latency of single requests, more than on throughput. The
+    /// job's files then have one copy, in the memory of a data node if there is space, and are lost
+    /// if that node's machine reboots.
     pub latency_sensitive: bool,
-    /// Number of its workers.
+    /// Expected number of the job's parallel workers.
     pub concurrency: u32,
-    /// Space for its files, in bytes.
+    /// Expected total size of the job's files, in bytes.
     pub capacity_bytes: u64,
-    /// Highest sum of its reads and writes, in bytes per second.
+    /// Expected peak throughput of the job's reads and writes together, in bytes per second.
     pub peak_bytes_per_s: u64,
 }
 
-/// A job.
+/// The state of a job: a temporary directory that exists as long as a client holds it.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct JobInfo {
-    /// Its number, which no other job ever gets.
+    /// The job's number, which is never reused.
     pub number: u64,
-    /// Its label. Several jobs may have the same.
+    /// The job's label, which needn't be unique.
     pub label: String,
     /// Its directory.
     pub dir: InodeId,
-    /// Its volume, which also names its owner.
+    /// The job's volume id, which also encodes the job's owner.
     pub volume: VolumeId,
     /// Label of the session that holds the job; `None`: that session has ended.
     pub holder: Option<String>,
-    /// Until when the job lives without its holder.
+    /// The time until which the job lives even if its holder's session has ended.
     pub until: Time,
-    /// When it began.
+    /// When the job began.
     pub begun: Time,
-    /// Its hints.
+    /// The job's expected needs, as its creator gave them.
     pub hints: JobHints,
-    /// What it has used so far.
+    /// The storage that the job has used so far, for the bill.
     pub used: crate::bill::Used,
-    /// The peak of the total size of its files, in bytes.
+    /// The peak total size of the job's files, in bytes.
     pub peak_bytes: u64,
     /// The job has ended, and its files are being removed.
     pub has_ended: bool,
 }
 
 impl JobInfo {
-    /// Name of its directory.
+    /// The name of the job's directory: `LABEL-NUMBER`.
     pub fn name(&self) -> String {
         format!("{}-{}", self.label, self.number)
     }
 
-    /// Path of its directory from the root of the file system, with a slash at the start.
+    /// The absolute path of the job's directory within the file system.
     pub fn path(&self) -> String {
         format!("/.ebb/jobs/{}", self.name())
     }

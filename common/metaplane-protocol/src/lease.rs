@@ -14,8 +14,9 @@ use ebb_dataplane_protocol::InodeId;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::time::Duration;
 
-/// How long a cache is valid after the client's last call. Others wait at most this long, once, for
-/// a client that went away. A new leader waits as long before it serves.
+/// How long a client's cache is valid after the client's last [`Watch`] call. If a client
+/// disappears, other clients wait at most this long, once. A new leader waits equally long before
+/// it serves.
 pub const LEASE: Duration = Duration::from_millis(1_000);
 /// How much a client's clock may fall behind the leader's within a lease.
 pub const DRIFT: Duration = Duration::from_millis(50);
@@ -29,19 +30,20 @@ pub const OPEN_LEASES_PER_SESSION_MAX: usize = 65_536;
 /// Maximum number of files that one [`Watch`] call returns.
 pub const RETURNED_MAX: usize = 8_192;
 
-/// The upper bits of epochs and lease numbers name the metadata shard that made them, because a
-/// client's cache has data from several.
+/// The bit position of the metadata shard's number within cache epochs and lease numbers. A client
+/// needs that number because its cache has data from several shards.
 pub const SHARD_SHIFT: u32 = 56;
-/// The next bits are the term of the shard's leader, as far as it fits, so that successive leaders
-/// use different numbers.
+/// The bit position of the leader's Raft term within cache epochs and lease numbers. The term makes
+/// successive leaders use different numbers.
 pub const TERM_SHIFT: u32 = 32;
 
-/// The metadata shard that made an epoch, or the number of a lease.
+/// Returns the metadata shard that issued a cache epoch or a lease number.
 pub fn shard_of(number: u64) -> u8 {
     number.to_be_bytes()[0]
 }
 
-/// Maximum number of inodes that one operation lists as dropped, or as kept.
+/// Maximum number of inodes in each of the lists `dropped` and `kept` of a
+/// [`crate::Request::Mutate`].
 pub const DROPPED_MAX: usize = crate::batch::CHANGES_MAX;
 
 /// Permission to keep the contents of a reply in a cache.
@@ -49,14 +51,14 @@ pub const DROPPED_MAX: usize = crate::batch::CHANGES_MAX;
 pub struct Lease {
     /// Epoch of the client's cache. If the client has another epoch by now, the lease is void.
     pub epoch: u64,
-    /// Later leases have higher numbers.
+    /// The lease's number. Later leases have higher numbers.
     pub number: u64,
 }
 
-/// What the reply to an operation adds for the client's cache.
+/// The data that comes with an operation's reply so that the client can update its cache.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Changed {
-    /// The lease on all of it.
+    /// The lease under which the client may cache `attrs` and `entry`.
     pub lease: Lease,
     /// Attributes of the directories in which the operation changed names, and of the inode that it
     /// changed.
@@ -65,37 +67,42 @@ pub struct Changed {
     pub entry: Option<Attr>,
 }
 
-/// A call that a client repeats all the time: reports what it removed from its cache, waits for
-/// more to remove, and extends the lease.
+/// A long poll that each client repeats continuously. It reports the recalls that the client has
+/// carried out, waits for new recalls, and renews the lease of the client's cache.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Watch {
-    /// Epoch of the previous reply; 0: the cache is empty.
+    /// The cache epoch from the previous reply; 0: the cache is empty.
     pub epoch: u64,
-    /// Counts the session's calls from 1, so that the leader recognises late ones. 0: no cache.
+    /// The number of this call in the session, from 1, by which the leader recognises late calls.
+    /// 0: the client has no cache.
     pub call: u64,
     /// Number of the last recall that the client has carried out.
     pub forgotten: u64,
-    /// Files whose open leases are returned, up to and including the given number; at
-    /// most [`RETURNED_MAX`].
+    /// The open leases that the client returns, as (file, highest lease number returned); at most
+    /// [`RETURNED_MAX`].
     pub returned: Vec<(InodeId, u64)>,
-    /// All open leases that are still in use were granted in this epoch. 0: not known.
+    /// The cache epoch in which all open leases that the client still uses were granted. 0: not
+    /// known.
     pub settled: u64,
 }
 
 /// The answer to [`Watch`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Watched {
-    /// Epoch of the client's cache. If it is new to the client, the whole cache is void.
+    /// The current epoch of the client's cache. If the client had another epoch, it must drop its
+    /// whole cache.
     pub epoch: u64,
-    /// How long the cache is valid, counted from when the client sent the call; ms.
+    /// How long the cache is valid, in ms from the moment when the client sent the call.
     pub lease_ms: u32,
-    /// Inodes to remove from the cache, with the names in them.
+    /// Inodes that the client must remove from its cache. For a directory that includes the
+    /// entries.
     pub recalled: Vec<InodeId>,
-    /// Number of the last of these recalls. The next call reports it as `forgotten`.
+    /// The number of the last recall in this reply. The client's next call reports it as
+    /// [`Watch::forgotten`].
     pub through: u64,
     /// Recalled open leases: the files to return, each with the number of its lease.
     pub wanted: Vec<(InodeId, u64)>,
-    /// Delegations (docs/change/PROTOCOL.md, R49) that the session has to return, or
-    /// [`crate::batch::ALL`].
+    /// The directories whose delegations the session has to return (docs/change/PROTOCOL.md, R49).
+    /// [`crate::batch::ALL`] means all.
     pub names: Vec<InodeId>,
 }

@@ -59,21 +59,22 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// A request on a metadata port.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum Request {
-    /// A mutation of a session, exactly once.
+    /// A change of the namespace, which takes effect exactly once even if the client retries.
     Mutate {
         /// The session.
         session: SessionId,
-        /// Unique in the session; a retry repeats it.
+        /// The request's sequence number, unique in the session. A retry has the same number.
         sequence: Sequence,
-        /// Every request below was answered: its remembered reply may go.
+        /// The client has the replies to all its requests with a lower sequence number, so the
+        /// server may delete its copies of those replies.
         answered_below: Sequence,
         /// The operation.
         op: Op,
         /// Inodes that the client removed from its cache before this operation, each with the
         /// number of its lease ([`lease`]); at most [`lease::DROPPED_MAX`].
         dropped: Vec<(InodeId, u64)>,
-        /// Inodes that the operation needn't recall from this client (the leader's `Kept`), each
-        /// with the client's epoch; at most [`lease::DROPPED_MAX`].
+        /// Inodes that stay in the client's cache, and that the operation needn't recall from this
+        /// client. Each comes with the client's cache epoch; at most [`lease::DROPPED_MAX`].
         kept: Vec<(InodeId, u64)>,
     },
     /// A linearizable read.
@@ -86,11 +87,11 @@ pub enum Request {
     },
     /// Opens, renews and closes sessions.
     Session(SessionCall),
-    /// From a data node.
+    /// A request from a data node.
     Node(NodeCall),
-    /// From the controller or an operator.
+    /// A request from the controller or an operator.
     Admin(AdminCall),
-    /// From a metadata server, to another metadata shard ([`shards`]).
+    /// A request from one metadata shard to another ([`shards`]).
     Shard(shards::ShardCall),
 }
 
@@ -99,7 +100,7 @@ pub enum Request {
 pub enum Response {
     /// Answers `Mutate`.
     Op(FsResult<OpReply>),
-    /// As `Op`, with the leases that the client got.
+    /// Answers a successful `Mutate`, with data and a lease for the client's cache.
     Leased(OpReply, Box<lease::Changed>),
     /// Answers `Query`.
     Query(FsResult<QueryReply>),
@@ -114,7 +115,7 @@ pub enum Response {
 }
 
 impl Response {
-    /// Its error, if it has one.
+    /// Returns the error in the response, if the request failed.
     pub fn error(&self) -> Option<&FsError> {
         match self {
             Self::Op(r) => r.as_ref().err(),
@@ -128,7 +129,7 @@ impl Response {
     }
 }
 
-/// Session traffic.
+/// A client's request to open, renew or close its session.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum SessionCall {
     /// Opens a session. `client` is 128 random bits, so that a retry finds the session it opened.
@@ -138,7 +139,8 @@ pub enum SessionCall {
         /// Shown in `ebb status` (host name, mount point).
         label: String,
     },
-    /// Ends the session: its handles are released, its write grants fenced.
+    /// Ends the session: releases its handles, and fences its write grants so that late writes are
+    /// refused.
     Close(SessionId),
     /// Says what the client removed from its cache, and asks what to remove next ([`lease`]). The
     /// reply may take up to [`lease::HOLD`]. It renews the session, and must come well within
@@ -147,7 +149,8 @@ pub enum SessionCall {
 }
 
 impl SessionCall {
-    /// The watch call of a tool that has no cache. It gets no lease, and its reply comes at once.
+    /// Builds the call that renews the session of a tool without a cache. The call gets no lease,
+    /// and is answered at once.
     pub fn renewal(session: SessionId) -> Self {
         Self::Watch(session, lease::Watch::default())
     }
@@ -160,7 +163,7 @@ pub enum SessionReply {
     Opened {
         /// The session.
         session: SessionId,
-        /// Its lease.
+        /// How long the session lives without renewal, in ms.
         ttl_ms: u64,
         /// Number of metadata shards.
         shards: u8,

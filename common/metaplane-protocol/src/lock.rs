@@ -2,7 +2,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// The reason in `Again` when a lock has to wait.
+/// The text of an `Again` error when a lock request has to wait for another owner's lock.
 pub const LOCKED: &str = "locked";
 
 /// Kind of a lock.
@@ -21,24 +21,26 @@ pub enum LockMode {
 pub struct Lock {
     /// The owner, within its session. Locks of one owner never conflict with each other.
     pub owner: u64,
-    /// The first byte.
+    /// The offset of the range's first byte.
     pub start: u64,
-    /// The last byte; u64::MAX: the end of the file, however long it becomes.
+    /// The offset of the range's last byte. `u64::MAX`: the end of the file, however long the file
+    /// becomes.
     pub end: u64,
     /// The kind of lock.
     pub mode: LockMode,
-    /// The process, shown to others on its machine.
+    /// The id of the locking process, which other processes on the same client can see.
     pub pid: u32,
 }
 
-/// The lock owner of claims to the end of a file ([`crate::op::Op::Append`]). Claims conflict only
-/// with each other.
+/// The reserved lock owner for append locks, which give one session the sole right to append to a
+/// file ([`crate::op::Op::Append`]). Append locks conflict only with each other.
 pub const END_OWNER: u64 = u64::MAX;
 
-/// The open file number that claims use: a claim belongs to all open files of its session.
+/// The open file number of an append lock. It names no open file, because an append lock belongs to
+/// the whole session.
 pub const NO_FILE: u64 = 0;
 
-/// Claims the end of a file for a session, or returns the claim.
+/// Builds the request that takes a file's append lock for a session, or releases that lock.
 pub const fn end(mode: LockMode) -> Lock {
     Lock { owner: END_OWNER, start: 0, end: u64::MAX, mode, pid: 0 }
 }
@@ -46,12 +48,12 @@ pub const fn end(mode: LockMode) -> Lock {
 /// A conflicting lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Locked {
-    /// The first byte.
+    /// The offset of the first locked byte.
     pub start: u64,
-    /// The last byte.
+    /// The offset of the last locked byte.
     pub end: u64,
-    /// Exclusive, or shared.
+    /// Whether the lock is exclusive. If false, the lock is shared.
     pub exclusive: bool,
-    /// The process; 0: it belongs to another client.
+    /// The id of the process that holds the lock; 0 if that process is on another client.
     pub pid: u32,
 }

@@ -11,48 +11,52 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// A request of a data node to the leader.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum NodeCall {
-    /// At start: reports the node's address. A known store keeps its node id. Reply `Registered`.
+    /// Registers a data node and its address when the node starts. A node with a known store keeps
+    /// its node id. Reply `Registered`.
     Register {
-        /// Identity of its store, made when it was formatted.
+        /// The random identity of the node's store, chosen when the store was formatted.
         store: u128,
-        /// The id that its store has; `None`: a new store. `NotPermitted` unless the map agrees.
-        /// `Stale`: the node was removed, and the cluster needs nothing of its store.
+        /// The node id that is recorded in the store; `None` for a new store. The call fails with
+        /// `NotPermitted` if the cluster map disagrees, and with `Stale` if the node was removed
+        /// and the cluster needs nothing from the store.
         known_as: Option<NodeId>,
-        /// The platform's name for it, which stays when its store or its address changes.
+        /// The name that the deployment platform gave the node. The name stays when the node's
+        /// store or address changes.
         name: String,
         /// Host that clients connect to.
         host: String,
         /// One port per core.
         ports: Vec<u16>,
-        /// Space for chunks.
+        /// The node's space for chunks, in bytes.
         capacity_bytes: u64,
-        /// Random for each start of the process. A newer process replaces the older one.
+        /// A random id of this start of the node's process. A newer process replaces an older
+        /// process of the same node.
         boot: u128,
     },
     /// Renews the leases of all groups of the node. Reply `Lease`.
     Heartbeat {
         /// The node.
         node: NodeId,
-        /// This process.
+        /// The random id of the node's process, as in `Register`.
         boot: u128,
         /// Version of the map that all cores of the node use (acknowledges that map).
         map_version: MapVersion,
-        /// One per core.
+        /// The counters of each core of the node.
         stats: Vec<CoreStats>,
-        /// Groups with dirty data or pins.
+        /// The placement groups in which the node has dirty data or pins.
         dirty_groups: Vec<PgId>,
-        /// Changes of membership that the node's cores ask for, in groups of which they are
-        /// primary.
+        /// Membership changes that the node's cores request for the placement groups of which they
+        /// are primary.
         membership_requests: MembershipRequests,
-        /// The last S3 request that failed or got no reply: what, and how many ms ago.
+        /// The node's last S3 request that failed or got no reply, as (description, age in ms).
         s3_error: Option<(String, u64)>,
-        /// The requests of this process to S3.
+        /// Counters of the S3 requests that this process has sent.
         s3_requests: S3Requests,
         /// The last request to S3 failed.
         s3_failing: bool,
-        /// Grows while the node's uploads make progress.
+        /// A counter that grows while the node's uploads to S3 make progress.
         upload_steps: u64,
-        /// The node's time of day.
+        /// The node's wall-clock time.
         day: Time,
         /// Version of the [`LiveSessions`] that the node has.
         sessions: Option<u64>,
@@ -62,9 +66,9 @@ pub enum NodeCall {
 /// Replies to data nodes.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum NodeReply {
-    /// The node's id, the placement group count and the map.
+    /// Answers `Register`.
     Registered {
-        /// Its id.
+        /// The id of the registered node.
         node: NodeId,
         /// The map.
         map: ClusterMap,
@@ -72,15 +76,18 @@ pub enum NodeReply {
         /// It may have credentials.
         bucket_config: String,
     },
-    /// The lease: valid for `lease_ms` from the moment the heartbeat was *sent*.
+    /// Answers `Heartbeat` with the node's lease, which is valid for `lease_ms` from the moment the
+    /// heartbeat was *sent*.
     Lease {
         /// Duration in ms.
         lease_ms: u64,
         /// The map, if newer than the node's.
         map: Option<ClusterMap>,
-        /// The process must stop: a newer one replaced it, or the node was removed.
+        /// Whether the node's process must stop, because a newer process replaced it or the node
+        /// was removed.
         stop: bool,
-        /// The sessions of tokens, if the node has another version.
+        /// The live sessions of clients with tokens. `None` if the node already has the current
+        /// list.
         sessions: Option<LiveSessions>,
     },
 }

@@ -12,16 +12,17 @@ use std::collections::BTreeMap;
 
 /// The extended attribute with a file's [`Headers`]. Mounts don't list it.
 pub const HEADERS: &[u8] = b"trusted.ebb.s3";
-/// Header with the etag for which the headers in [`OF_BYTES`] are valid.
+/// The header that records the etag of the content that the [`OF_BYTES`] headers describe.
 const OF: &str = "ebb-of";
 /// Header with the checksum that a client sent.
 pub const CHECKSUM: &str = "ebb-sum";
 /// Header with the sizes and checksums of an upload's parts.
 pub const PARTS: &str = "ebb-parts";
-/// Headers about an object's bytes or their modification, ours and those of other tools. They are
-/// not valid for other bytes.
+/// The headers that describe an object's content or its modification, from Ebbtide and from other
+/// tools. They are dropped when the content changes.
 pub const OF_BYTES: [&str; 5] = [CHECKSUM, PARTS, "md5chksum", "mtime", "s3cmd-attrs"];
-/// The headers of HTTP that an object keeps. In [`Headers`] a colon precedes their names.
+/// The standard HTTP headers that are stored with an object. In [`Headers`] their names have a
+/// leading colon.
 pub const KEPT: [&str; 6] = [
     "cache-control",
     "content-disposition",
@@ -34,7 +35,7 @@ pub const KEPT: [&str; 6] = [
 /// Identifies the bytes of a file. A flush doesn't change it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Archive, Serialize, Deserialize)]
 pub struct Etag {
-    /// Without parts, the MD5 of the bytes.
+    /// The MD5 of the file's bytes if `parts` is 0. Otherwise an opaque hash.
     pub hash: [u8; 16],
     /// Number of parts of the upload; 0: none. A synthetic etag has 1, so that no client takes it
     /// for an MD5.
@@ -42,7 +43,7 @@ pub struct Etag {
 }
 
 impl Etag {
-    /// A synthetic etag, for bytes whose MD5 is unknown: FNV-1a of the seeds.
+    /// Builds an etag for content whose MD5 is unknown, from the FNV-1a hash of `seeds`.
     fn synthetic(seeds: &[&[u8]]) -> Self {
         let step = |hash: u128, byte: &u8| {
             (hash ^ u128::from(*byte)).wrapping_mul(0x0100_0000_0000_0000_0000_013b)
@@ -58,7 +59,8 @@ impl Etag {
         Self::synthetic(&[&self.hash, &inode.0.to_le_bytes(), &at.0.to_le_bytes()])
     }
 
-    /// The etag of an object in the bucket. One of an unusual form is replaced by its hash.
+    /// Parses the etag of an object in the bucket. An etag of an unusual form is replaced by a hash
+    /// of its text.
     pub fn of_object(text: &str) -> Self {
         let (hash, parts) = text.split_once('-').unwrap_or((text, "0"));
         let parsed = u128::from_str_radix(hash, 16).ok().zip(parts.parse().ok());
@@ -67,7 +69,7 @@ impl Etag {
         same.unwrap_or_else(|| Self::synthetic(&[text.as_bytes()]))
     }
 
-    /// Whether clients take it for the MD5 of the bytes.
+    /// Whether S3 clients will take this etag for the MD5 of the content.
     pub fn is_md5(self) -> bool {
         self.parts == 0
     }
@@ -86,7 +88,8 @@ impl std::fmt::Display for Etag {
 pub struct Headers(pub BTreeMap<String, String>);
 
 impl Headers {
-    /// The headers in a file's attributes that are valid for the bytes with this etag.
+    /// Reads the headers from a file's extended attributes. Omits headers that describe other
+    /// content than the content with this etag.
     pub fn of(xattrs: &Xattrs, etag: Etag) -> Self {
         let record = xattrs.iter().find(|(name, _)| name == HEADERS);
         let text = record.and_then(|(_, value)| str::from_utf8(value).ok()).unwrap_or_default();
@@ -101,7 +104,8 @@ impl Headers {
         Self(headers)
     }
 
-    /// The value of [`HEADERS`] for the bytes with this etag. `None`: there are no headers.
+    /// Encodes the headers as the value of the extended attribute [`HEADERS`], for the content with
+    /// this etag. `None`: there are no headers.
     pub fn record(&self, etag: Etag) -> Option<Vec<u8>> {
         let of = OF_BYTES.iter().any(|name| self.0.contains_key(*name)).then(|| etag.to_string());
         let fields = self.0.iter().flat_map(|(name, value)| [name.as_str(), value]);
@@ -111,23 +115,25 @@ impl Headers {
     }
 }
 
-/// What a PUT gives a file besides its bytes.
+/// The etag and headers that an S3 PUT through the gateway gives a file.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct NewObject {
-    /// Its etag.
+    /// The new file's etag.
     pub etag: Etag,
-    /// See [`Headers::record`].
+    /// The new file's headers, encoded by [`Headers::record`].
     pub headers: Option<Vec<u8>>,
 }
 
 /// What [`Op::Delete`](crate::Op::Delete) removes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Deleted {
-    /// Anything but a directory. With an etag: `Exists` if the file has another one.
+    /// Any inode but a directory. If an etag is given and the file has a different etag, the delete
+    /// fails with `Exists`.
     File(Option<Etag>),
-    /// The marker of a directory. The directory stays while it has entries.
+    /// The marker object of a directory. The directory itself stays while it has entries.
     Marker,
-    /// A directory that has neither entries nor a marker; else `NotEmpty`.
+    /// A directory that has neither entries nor a marker object. For any other directory the delete
+    /// fails with `NotEmpty`.
     Implied,
 }
 

@@ -14,7 +14,7 @@ pub const RENAME_NOREPLACE: u32 = 1;
 /// Exchange the two names (RENAME_EXCHANGE).
 pub const RENAME_EXCHANGE: u32 = 2;
 
-/// Name bytes: anything but `/` and NUL, 1..=255.
+/// The name of a directory entry: 1 to 255 bytes, without `/` and NUL.
 pub type Name = Vec<u8>;
 
 /// How a file is opened.
@@ -22,11 +22,11 @@ pub type Name = Vec<u8>;
 pub struct OpenMode {
     /// Asks for a write grant: the file becomes dirty in the same log entry (I2).
     pub write: bool,
-    /// Truncate to zero (implies a generation step).
+    /// Truncates the file to size zero, which also starts a new generation of the file.
     pub truncate: bool,
 }
 
-/// A mutation.
+/// A client's operation that changes the namespace or its open files.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Op {
     /// Creates a regular file and opens it for writing. If it exists: `Exists` when `exclusive`,
@@ -44,36 +44,37 @@ pub enum Op {
         gid: u32,
         /// O_EXCL.
         exclusive: bool,
-        /// How it is opened.
+        /// How the file is opened.
         open: OpenMode,
     },
     /// Opens an existing file. Reply [`OpReply::Opened`].
     Open {
         /// The file.
         inode: InodeId,
-        /// How.
+        /// How the file is opened.
         open: OpenMode,
     },
-    /// Asks for a fresh grant for an open handle: after `NeedGrant`, `StaleLayout`,
-    /// `StaleGeneration`, a new map, or for the first write of a handle opened without `write`.
-    /// `Stale` if the lineage changed. Reply [`OpReply::Opened`].
+    /// Asks for a new grant for an open handle. The client needs one after a data node's
+    /// `NeedGrant`, `StaleLayout` or `StaleGeneration`, after a new cluster map, and for the first
+    /// write through a handle that was opened for reading. Fails with `Stale` if another program
+    /// has replaced the file's object. Reply [`OpReply::Opened`].
     Regrant {
         /// The handle.
         handle: HandleId,
         /// Asks for a write grant.
         write: bool,
-        /// End of the highest write that is planned, 0 for none. `alloc_limit` is raised to cover
-        /// it.
+        /// The end offset of the highest write that the client plans, or 0. The grant's
+        /// `alloc_limit` is raised to cover this offset.
         write_end: u64,
     },
-    /// Reports ends and times of the client's writes (close, fsync). Reply [`OpReply::Attr`].
+    /// Reports the end offsets and the time of the client's writes, on close or fsync. Reply
+    /// [`OpReply::Attr`].
     Commit(CommitWrite),
-    /// chmod, chown, utimens, truncate. Reply [`OpReply::Attr`], with a grant when the size changed
-    /// and `handle` is open for writing.
+    /// Changes attributes, for chmod, chown, utimens and truncate. Reply [`OpReply::Attr`].
     SetAttr {
         /// The inode.
         inode: InodeId,
-        /// The changes.
+        /// The attributes to change.
         set: SetAttr,
     },
     /// Creates a directory. Reply [`OpReply::Attr`].
@@ -104,8 +105,8 @@ pub enum Op {
         /// Name.
         name: Name,
     },
-    /// Renames. An existing target is removed in the same log entry, with its key and its dirtiness
-    /// (I6). Reply [`OpReply::Done`].
+    /// Renames a file or directory. An existing target is removed in the same log entry, which also
+    /// takes care of the target's S3 key and dirty data (I6). Reply [`OpReply::Done`].
     Rename {
         /// Old directory.
         parent: InodeId,
@@ -115,21 +116,21 @@ pub enum Op {
         new_parent: InodeId,
         /// New name.
         new_name: Name,
-        /// [`RENAME_NOREPLACE`], [`RENAME_EXCHANGE`].
+        /// A combination of [`RENAME_NOREPLACE`] and [`RENAME_EXCHANGE`].
         flags: u32,
     },
-    /// Ends handles that have nothing to commit, at most [`RELEASES_MAX`]. Unknown handles are
-    /// ignored: they have ended before. No caller waits for a release, this many share a log entry.
-    /// Reply [`OpReply::Done`].
+    /// Closes up to [`RELEASES_MAX`] handles that have no writes to commit. No caller waits for a
+    /// release, so many handles can share one log entry. Unknown handles were closed before, and
+    /// are ignored. Reply [`OpReply::Done`].
     Release {
-        /// The handles.
+        /// The handles to close.
         handles: Vec<HandleId>,
     },
     /// Creates a tmpfile, as O_TMPFILE does. The file is open for writing, and so already dirty
     /// (I2). It is deleted with its last handle, unless [`Op::Publish`] or [`Op::Link`] gives it a
     /// name. Reply [`OpReply::Opened`].
     Reserve {
-        /// What the file is for.
+        /// Whether the file is meant for a job's directory.
         purpose: Purpose,
         /// The metadata shard that is asked first. A file gets its name in the shard that made it.
         shard: u8,
@@ -138,7 +139,8 @@ pub enum Op {
         /// that shard creates the file.
         dir: InodeId,
     },
-    /// Makes a file appear with all its bytes. Reply [`OpReply::Attr`].
+    /// Gives a name to a complete file, so that the file appears atomically with all its bytes.
+    /// Reply [`OpReply::Attr`].
     Publish(Publish),
     /// Locks or unlocks a range of a file that the session has open. If another owner's lock
     /// conflicts: `Again` with `wait`, else [`FsError::Locked`](crate::FsError::Locked). Reply
@@ -146,12 +148,12 @@ pub enum Op {
     Lock {
         /// File.
         inode: InodeId,
-        /// The client's number of the open file through which the owner locks. A session uses no
-        /// such number twice.
+        /// The client's number for the open file description through which the owner locks. A
+        /// session never reuses such a number.
         file: u64,
         /// The range, and the kind of lock.
         lock: Lock,
-        /// On a conflict, the leader replies when the lock is free.
+        /// Whether to wait on a conflict. The leader then replies when the lock is free.
         wait: bool,
     },
     /// Gives a file or a symbolic link another name, at most [`LINKS_MAX`](crate::attr::LINKS_MAX)
@@ -170,9 +172,9 @@ pub enum Op {
     SetXattr {
         /// The inode.
         inode: InodeId,
-        /// Its name.
+        /// The name of the extended attribute.
         name: Name,
-        /// Its value; `None` removes the attribute.
+        /// The attribute's new value; `None` removes the attribute.
         value: Option<Vec<u8>>,
         /// Whether the attribute must exist, or must not. To be removed, it must exist.
         how: XattrMode,
@@ -184,7 +186,7 @@ pub enum Op {
         parent: InodeId,
         /// Name.
         name: Name,
-        /// Its kind.
+        /// The kind of inode to create.
         kind: FileKind,
         /// The target of a link, or a [`device_text`](crate::attr::device_text); else empty.
         content: Vec<u8>,
@@ -195,21 +197,22 @@ pub enum Op {
         /// Group.
         gid: u32,
     },
-    /// Claims the end of a file, so that only this session appends (docs/change/PROTOCOL.md, R71). Until
-    /// the session returns the claim ([`crate::lock::end`]) or closes the file, no other session
-    /// opens it for writing or sets its size. Reply [`OpReply::Opened`].
+    /// Takes a file's append lock, so that only this session appends (docs/change/PROTOCOL.md,
+    /// R71). Until the session releases the lock ([`crate::lock::end`]) or closes the file, no
+    /// other session can open the file for writing or set its size. Reply [`OpReply::Opened`].
     Append {
         /// The file.
         inode: InodeId,
-        /// A handle of the file; `None`: the file is opened for writing.
+        /// The session's handle of the file. With `None`, the operation also opens the file for
+        /// writing.
         handle: Option<HandleId>,
     },
-    /// Begins a job, which the session holds: makes its record and its directory
-    /// ([`crate::job`]). Reply [`OpReply::Job`].
+    /// Creates a job ([`crate::job`]) with its directory, and makes the session the job's holder.
+    /// Reply [`OpReply::Job`].
     BeginJob {
-        /// Its label.
+        /// The job's label.
         label: String,
-        /// Its hints.
+        /// The job's expected needs.
         hints: JobHints,
         /// For how long from now the job lives even if the session ends, in ms.
         hold_ms: u64,
@@ -218,11 +221,11 @@ pub enum Op {
     HoldJob {
         /// The job's number.
         job: u64,
-        /// As in [`Op::BeginJob`].
+        /// For how long from now the job lives even if the session ends, in ms.
         hold_ms: u64,
     },
-    /// Ends a job: from now on no session adds a name in it, and its files are removed. Reply
-    /// [`OpReply::Done`].
+    /// Ends a job. From now on no session can add a name in the job's directory, and the job's
+    /// files are removed. Reply [`OpReply::Done`].
     EndJob {
         /// The job's number.
         job: u64,
@@ -232,10 +235,11 @@ pub enum Op {
     Extend {
         /// The file.
         inode: InodeId,
-        /// Its minimum size, in bytes.
+        /// The file's minimum size, in bytes.
         size: u64,
     },
-    /// Like [`Op::Mkdir`], for a directory that gets no marker (docs/change/PROTOCOL-GATEWAY.md, R127).
+    /// Creates a directory like [`Op::Mkdir`], but without a marker object in S3
+    /// (docs/change/PROTOCOL-GATEWAY.md, R127).
     Imply {
         /// Directory.
         parent: InodeId,
@@ -248,13 +252,14 @@ pub enum Op {
         /// Group.
         gid: u32,
     },
-    /// Removes a name as S3's DELETE does: its directory gets no marker. Reply [`OpReply::Done`].
+    /// Removes a name as S3's DELETE does: the parent directory gets no marker object in S3. Reply
+    /// [`OpReply::Done`].
     Delete {
         /// Directory.
         parent: InodeId,
         /// Name.
         name: Name,
-        /// What the name must be.
+        /// The kind of inode that the name must refer to.
         what: Deleted,
     },
     /// Cancels the operation with the same sequence number (docs/change/PROTOCOL.md, R131). If this
@@ -264,15 +269,15 @@ pub enum Op {
         /// The metadata shard.
         shard: u8,
     },
-    /// Makes changes in directories that are delegated to the session, and asks for more (R143).
-    /// Reply [`OpReply::Batched`].
+    /// Applies the changes that the client made locally in its delegated directories, and requests
+    /// more delegations (R143). Reply [`OpReply::Batched`].
     Batch(Batch),
     /// Unlocks the ranges that the session's owners have locked through an open file (R74). Reply
     /// [`OpReply::Done`].
     ReleaseLocks {
         /// File.
         inode: InodeId,
-        /// As in [`Op::Lock`].
+        /// The client's number for the open file description, as in [`Op::Lock`].
         file: u64,
     },
 }
@@ -280,15 +285,17 @@ pub enum Op {
 /// Which existing file a new file may replace. Any other existing file gives `Exists`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Replace {
-    /// None.
+    /// The new file may replace no file.
     Nothing,
-    /// Any file, as a rename does.
+    /// The new file may replace any file, as in a rename.
     Any,
-    /// This inode, if its ctime is still this one. `NotFound` if the name doesn't exist.
+    /// The new file may replace only this inode, and only if the inode still has this ctime. Fails
+    /// with `NotFound` if the name doesn't exist.
     Version(InodeId, Time),
 }
 
-/// A file that appears with all its bytes (docs/change/PROTOCOL.md, R50).
+/// The arguments of [`Op::Publish`], which makes a file appear atomically with all its bytes
+/// (docs/change/PROTOCOL.md, R50).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Publish {
     /// What the file may replace.
@@ -303,23 +310,24 @@ pub struct Publish {
     pub uid: u32,
     /// Group.
     pub gid: u32,
-    /// Its bytes.
+    /// Where the file's bytes are.
     pub source: Source,
 }
 
 /// Where the bytes of a [`Publish`] are.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Source {
-    /// In the request, as inline data (R142). `TooLarge` above [`InlineData::BYTES_MAX`], and if the
-    /// table of inline data is full.
+    /// The bytes are in the request, as inline data (R142). Fails with `TooLarge` above
+    /// [`InlineData::BYTES_MAX`], or if the table of inline data is full.
     InlineData(InlineData),
-    /// On the nodes, in a file of [`Op::Reserve`].
+    /// The bytes are on data nodes, in a tmpfile that [`Op::Reserve`] created.
     Reserved {
-        /// A handle of that file.
+        /// A handle of the tmpfile.
         handle: HandleId,
-        /// Ends and times of what was written so far.
+        /// The end offsets and the time of the writes to the tmpfile.
         commit: CommitWrite,
-        /// For a PUT of S3. The directory then gets no marker.
+        /// The etag and headers, if the file comes from a PUT through the S3 gateway. The parent
+        /// directory then gets no marker object.
         object: Option<Box<NewObject>>,
     },
 }
@@ -339,13 +347,15 @@ impl Op {
 /// Maximum number of handles in one [`Op::Release`].
 pub const RELEASES_MAX: usize = 256;
 
-/// A client's report of its writes (PROTOCOL §4). The size becomes the highest end, but each end is
-/// first clipped by later truncates. So a close never regrows a file that another client truncated.
+/// A client's report of its writes to a file (PROTOCOL §4). The file grows to the highest end
+/// offset, after later truncates have clipped each offset. So a close never regrows a file that
+/// another client has truncated.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct CommitWrite {
     /// The inode.
     pub inode: InodeId,
-    /// Per generation written: one past the last byte of this writer's acked writes.
+    /// For each generation in which the client wrote, the highest end offset of its acknowledged
+    /// writes.
     pub ends: Vec<(Generation, u64)>,
     /// Time of the last change. It becomes the ctime, and also the mtime unless `set` has one.
     pub mtime: Option<Time>,
@@ -356,7 +366,7 @@ pub struct CommitWrite {
 /// An opened file.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Opened {
-    /// Its attributes after the open.
+    /// The file's attributes after the open.
     pub attr: Attr,
     /// The handle.
     pub handle: HandleId,
@@ -364,11 +374,14 @@ pub struct Opened {
     pub grant: SignedGrant,
     /// Whether Create made the file.
     pub created: bool,
-    /// Lineage the handle is bound to.
+    /// The file's lineage at the open. The handle becomes stale when the lineage changes, because
+    /// another program has replaced the object.
     pub lineage: Lineage,
-    /// After [`Op::Append`]: other sessions have the file open for writing.
+    /// Whether other sessions have the file open for writing. Set only in the reply to
+    /// [`Op::Append`].
     pub has_other_writers: bool,
-    /// The file is new or open for writing, and write-through: see [`OpReply::Through`].
+    /// Whether the file is write-through ([`OpReply::WriteThrough`]). Set only if the file is new
+    /// or open for writing.
     pub is_write_through: bool,
 }
 
@@ -387,6 +400,6 @@ pub enum OpReply {
     /// The attributes of a write-through file after a commit or a put. The client has to end each
     /// fsync and close of the file with [`AdminCall::Store`](crate::AdminCall::Store).
     WriteThrough(Attr),
-    /// A batch is in the log.
+    /// The reply to [`Op::Batch`]: the batch is in the Raft log.
     Batched(Box<Batched>),
 }

@@ -17,7 +17,7 @@
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, Medium, NodeInfo, PgId};
 use std::collections::BTreeMap;
 
-/// The core that should have each group with one copy. Empty without nodes.
+/// Assigns each unreplicated placement group to a core. The result is empty if there are no nodes.
 ///
 /// In each pool, a core keeps its first groups up to its share. The other groups go to cores that
 /// have less than their share. The result stays the same while these moves are carried out.
@@ -42,7 +42,8 @@ pub fn spread(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMap<PgId, CoreRef> 
         }
         let free = room.into_iter().flat_map(|(core, room)| std::iter::repeat_n(core, room));
         for ((pg, now), to) in surplus.into_iter().zip(free) {
-            // A move between two cores of one node would need a flush.
+            // Within one node the group stays on its core, because a move between the node's cores
+            // would need a flush.
             placed.insert(pg, now.filter(|now| now.node == to.node).unwrap_or(to));
         }
     }
@@ -84,7 +85,7 @@ pub(crate) fn mix(mut z: u64) -> u64 {
 fn score(pg: PgId, member: CoreRef, weight: f64) -> f64 {
     let h =
         mix(mix(u64::from(pg.0)) ^ mix(u64::from(member.node.0) << 16 | u64::from(member.core.0)));
-    // 53 bits, never 0 and never 1.
+    // Maps the hash's upper 53 bits to a number strictly between 0 and 1.
     let u = ((h >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
     -weight / u.ln()
 }
@@ -105,7 +106,8 @@ fn primary_of(pg: PgId, nodes: &[&NodeInfo]) -> Option<CoreRef> {
     best.map(|(_, member)| member)
 }
 
-/// The best `count` cores for a group, each on another node. The first should be its primary.
+/// Returns the `count` cores with the best scores for a placement group, each on a different node.
+/// The first core should be the group's primary.
 pub fn members_of(pg: PgId, nodes: &[&NodeInfo], count: usize) -> Vec<CoreRef> {
     let mut best: Vec<(f64, CoreRef)> = Vec::with_capacity(nodes.len());
     for node in nodes.iter().filter(|node| node.medium() == Medium::Device) {

@@ -16,7 +16,7 @@ pub const PAGE_ENTRIES_MAX: u32 = 1000;
 /// Maximum number of files that are prefetched with another file.
 pub const AHEAD_MAX: u32 = 64;
 
-/// A read.
+/// A linearizable read of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Query {
     /// Looks up a name in a directory. If the directory isn't completely listed, the leader asks S3
@@ -32,12 +32,13 @@ pub enum Query {
     },
     /// Looks up a path from the root; doesn't follow symbolic links. Reply [`QueryReply::Attr`].
     Resolve {
-        /// Components.
+        /// The names that make up the path.
         path: Vec<Name>,
     },
-    /// Attributes. Reply [`QueryReply::Attr`].
+    /// Reads an inode's attributes. Reply [`QueryReply::Attr`].
     GetAttr(InodeId),
-    /// A page of a directory in name order, with attributes. Reply [`QueryReply::Page`].
+    /// Reads a page of a directory's entries in name order, with their attributes. Reply
+    /// [`QueryReply::Page`].
     ReadDir {
         /// Directory.
         inode: InodeId,
@@ -46,7 +47,7 @@ pub enum Query {
         /// At most this many (and [`PAGE_ENTRIES_MAX`]).
         limit: u32,
     },
-    /// Target of a symbolic link. Reply [`QueryReply::Link`].
+    /// Reads the target of a symbolic link. Reply [`QueryReply::Link`].
     ReadLink(InodeId),
     /// The parent of a directory (for `..`). Reply [`QueryReply::Attr`].
     Parent(InodeId),
@@ -54,30 +55,35 @@ pub enum Query {
     Map {
         /// Version that the caller has.
         have: MapVersion,
-        /// The caller needs data of a group that has no member: start nodes again.
+        /// Whether to start data nodes, because the caller needs data of a placement group that has
+        /// no member.
         wake: bool,
     },
-    /// Space and counts. Reply [`QueryReply::StatFs`].
+    /// Reads the file system's capacity and usage, for statfs. Reply [`QueryReply::StatFs`].
     StatFs,
-    /// Compares the file with S3 now, because a core found another object at the file's key than
-    /// the layout names (PROTOCOL §9, R35). Reply [`QueryReply::Attr`].
+    /// Makes the leader compare the file with S3 now. A client sends this after a data node found
+    /// that the file's object was replaced (PROTOCOL §9, R35). Reply [`QueryReply::Attr`].
     Compare(InodeId),
-    /// A lock that conflicts with this one, if any (F_GETLK). Reply [`QueryReply::Locked`].
+    /// Finds a lock on the file that conflicts with the given lock, as F_GETLK does. Reply
+    /// [`QueryReply::Locked`].
     Locked(InodeId, Lock),
-    /// Announces that a descriptor was closed, perhaps the last one of an open file with locks. For
-    /// a moment, the leader refuses no other client because of this session's locks on the file
-    /// (docs/change/PROTOCOL.md, R74). Reply [`QueryReply::Locked`], `None`.
+    /// Announces that the client closed a descriptor of a file with locks, so that a release of the
+    /// locks may follow. For a moment, the leader doesn't refuse other clients because of this
+    /// session's locks on the file (docs/change/PROTOCOL.md, R74). Reply [`QueryReply::Locked`]
+    /// with `None`.
     Closing(InodeId),
-    /// Extended attributes. Reply [`QueryReply::Xattrs`].
+    /// Reads an inode's extended attributes. Reply [`QueryReply::Xattrs`].
     Xattrs(InodeId),
     /// Whether an inode is write-through (docs/change/PROTOCOL.md, R109). Reply [`QueryReply::IsWriteThrough`].
     IsWriteThrough(InodeId),
-    /// Opens a file for reading under an open lease, which needs no log entry: the leader notes it
-    /// in memory (docs/change/PROTOCOL.md, R59). Also grants open leases on files that may be opened next.
-    /// Only for sessions with a cache. Reply [`QueryReply::Fetched`].
+    /// Opens a file for reading under an open lease. Unlike a handle, an open lease is kept in the
+    /// leader's memory and needs no log entry (docs/change/PROTOCOL.md, R59). Also grants open
+    /// leases on files that may be opened next. Only for sessions with a cache. Reply
+    /// [`QueryReply::Fetched`].
     Fetch(InodeId, Ahead),
-    /// A [`Query::Fetch`] of the file at a name; the lease also covers the entry. If the name has
-    /// no file that can be opened under a lease, the reply is that of [`Query::Lookup`].
+    /// Looks up a name and opens its file like [`Query::Fetch`]. The lease also covers the
+    /// directory entry. If the file can't be opened under a lease, the reply is that of
+    /// [`Query::Lookup`].
     FetchName {
         /// Directory.
         parent: InodeId,
@@ -86,7 +92,8 @@ pub enum Query {
     },
     /// All jobs, oldest first ([`crate::job`]). Reply [`QueryReply::Jobs`].
     Jobs,
-    /// Like [`Query::ReadDir`], but sends no HEAD: entries may lack attributes ([`KnownPart`]).
+    /// Reads a page of a directory like [`Query::ReadDir`], but sends no HEAD requests to S3. So
+    /// entries may lack attributes ([`KnownPart`]).
     ReadNames {
         /// Directory.
         inode: InodeId,
@@ -95,12 +102,12 @@ pub enum Query {
         /// At most this many (and [`PAGE_ENTRIES_MAX`]).
         limit: u32,
     },
-    /// What the caller's token allows now; or, for an operator, a token with these claims
-    /// ([`Claims::text`](ebb_dataplane_protocol::token::Claims::text)). `Denied` if it was revoked
-    /// or has ended. Reply [`QueryReply::Rights`].
+    /// Asks what the caller's token allows now. An operator may instead pass the claims of another
+    /// token ([`Claims::text`](ebb_dataplane_protocol::token::Claims::text)). Fails with `Denied`
+    /// if the token was revoked or has expired. Reply [`QueryReply::Rights`].
     Rights(Option<String>),
-    /// Where a file's data is. Asks data nodes, but starts none, and sends nothing to S3. Reply
-    /// [`QueryReply::Held`].
+    /// Asks how many bytes of a file the data nodes hold. Starts no data node, and sends no request
+    /// to S3. Reply [`QueryReply::Held`].
     Held(InodeId),
     /// A page of the session's handles in one metadata shard, by inode and handle. Reply
     /// [`QueryReply::Handles`].
@@ -110,9 +117,9 @@ pub enum Query {
         /// The last handle of the previous page.
         after: Option<(InodeId, HandleId)>,
     },
-    /// Like [`Query::GetAttr`] of a file, but recalls no delegation. In a reply without a lease
-    /// only the lineage and the etag are certain: no queued change alters those (docs/change/PROTOCOL.md,
-    /// R153).
+    /// Reads a file's attributes like [`Query::GetAttr`], but recalls no delegation. If the reply
+    /// has no lease, only the lineage and the etag are certain, because the delegation holder's
+    /// queued changes can't alter these two (docs/change/PROTOCOL.md, R153).
     Version(InodeId),
 }
 
@@ -122,7 +129,8 @@ pub struct Ahead {
     /// Files to get open leases on, and directories to list and descend into, depth first. Only the
     /// first [`AHEAD_MAX`] count.
     pub next: Vec<InodeId>,
-    /// At most this many files (and [`AHEAD_MAX`]), and as many directories.
+    /// Maximum number of files to prefetch, and also of directories to list. Capped at
+    /// [`AHEAD_MAX`].
     pub files: u32,
 }
 
@@ -133,9 +141,9 @@ pub struct OpenHandle {
     pub inode: InodeId,
     /// The handle.
     pub handle: HandleId,
-    /// The file's lineage at the open.
+    /// The file's lineage when the handle was opened.
     pub lineage: Lineage,
-    /// Whether it has had a grant for writing.
+    /// Whether the handle has ever had a write grant.
     pub write: bool,
 }
 
@@ -143,11 +151,11 @@ pub struct OpenHandle {
 /// other attributes are defaults until a HEAD has shown them (docs/change/PROTOCOL.md, R108).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum KnownPart {
-    /// Only the name: the object may be a symbolic link or a special file.
+    /// Only the name is certain: the object may be a file, a symbolic link or a special file.
     Name,
-    /// The name and the kind.
+    /// The name and the kind of inode are certain.
     Kind,
-    /// All that `stat` shows.
+    /// All attributes that `stat` shows are certain.
     Attrs,
 }
 
@@ -158,7 +166,7 @@ pub struct DirEntry {
     pub name: Name,
     /// Attributes.
     pub attr: Attr,
-    /// Which of them are certain.
+    /// Which of the attributes are certain, and not just defaults.
     pub known: KnownPart,
 }
 
@@ -170,7 +178,8 @@ pub enum QueryReply {
     /// Attributes with a lease for the client's cache. After [`Query::Lookup`] the lease also
     /// covers the entry; `None`: no such entry.
     Leased(Option<Attr>, Lease),
-    /// The attributes of a root with names in several metadata shards, and a lease from each shard.
+    /// The attributes of the root directory, whose entries are spread over several metadata shards,
+    /// with a lease from each shard.
     LeasedRoot(Attr, Vec<Lease>),
     /// A page of a directory.
     Page {
@@ -193,15 +202,17 @@ pub enum QueryReply {
     Xattrs(Xattrs),
     /// Whether the inode is write-through.
     IsWriteThrough(bool),
-    /// An open file; `None`: open it with a handle instead.
+    /// The file that was opened under a lease. `None`: the client must open the file with a handle
+    /// instead.
     Fetched(Option<Box<Fetched>>),
-    /// At most [`JOBS_MAX`](crate::job::JOBS_MAX) jobs.
+    /// All jobs, at most [`JOBS_MAX`](crate::job::JOBS_MAX).
     Jobs(Vec<JobInfo>),
     /// What a token allows.
     Rights(Rights),
     /// Attributes, and the bytes of the file that data nodes have. `None`: a node doesn't answer.
     Held(Attr, Option<u64>),
-    /// Handles. A page with fewer than [`PAGE_ENTRIES_MAX`] is the last one.
+    /// A page of the session's handles. A page with fewer than [`PAGE_ENTRIES_MAX`] is the last
+    /// page.
     Handles(Vec<OpenHandle>),
 }
 
@@ -212,9 +223,10 @@ pub struct LeasedPage {
     pub entries: Vec<DirEntry>,
     /// Whether this is the last page.
     pub end: bool,
-    /// Covers the directory, the entries and their attributes.
+    /// The lease under which the client may cache the directory, its entries and their attributes.
     pub lease: Lease,
-    /// The directory's objects were compared with the bucket recently enough for an open.
+    /// Whether the directory's files were compared with S3 so recently that an open needs no
+    /// further check.
     pub compared: bool,
 }
 
@@ -223,15 +235,16 @@ pub struct LeasedPage {
 pub struct LeasedFile {
     /// Attributes.
     pub attr: Attr,
-    /// The grant to read it.
+    /// The grant to read the file from data nodes.
     pub grant: SignedGrant,
 }
 
-/// The reply to [`Query::Fetch`]. All its parts come from the same state, and were compared with
-/// the bucket recently enough for an open.
+/// The reply to [`Query::Fetch`]. All files and listings in it come from one state of the
+/// namespace, and were compared with S3 so recently that an open needs no further check.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct Fetched {
-    /// Covers the whole reply. The open leases have this lease's number.
+    /// The lease under which the client may cache the whole reply. The open leases in the reply
+    /// have the same number.
     pub lease: Lease,
     /// The file of the query.
     pub file: LeasedFile,
@@ -241,10 +254,10 @@ pub struct Fetched {
     pub listings: Vec<(InodeId, Vec<DirEntry>)>,
 }
 
-/// Space and counts.
+/// The capacity and usage of the file system, for statfs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct StatFs {
-    /// Inodes known.
+    /// Number of inodes in the metadata.
     pub inodes: u64,
     /// Bytes of all known files.
     pub used_bytes: u64,
@@ -252,6 +265,7 @@ pub struct StatFs {
     pub capacity_bytes: u64,
     /// Bytes not yet in S3.
     pub dirty_bytes: u64,
-    /// Grows while large files go to S3. Their bytes are dirty until the upload is complete.
+    /// A counter that grows while uploads of large files make progress. `dirty_bytes` doesn't show
+    /// that progress, because it falls only when an upload is complete.
     pub upload_steps: u64,
 }

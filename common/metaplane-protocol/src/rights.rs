@@ -13,17 +13,17 @@ use ebb_dataplane_protocol::token::{Caveat, Claims};
 use ebb_dataplane_protocol::{HandleId, InodeId, UserId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// In a caveat, this path means all jobs of the token's user.
+/// The path that stands for all jobs of the token's user, in a token's list of allowed volumes.
 pub const JOBS_PATH: &str = ".ebb/jobs";
 
 /// A volume that a token may use.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Allowed {
-    /// Its number.
+    /// The volume's id.
     pub id: VolumeId,
     /// From the root, without a slash at either end.
     pub path: String,
-    /// What the token may do there.
+    /// What the token may do in the volume.
     pub right: Right,
 }
 
@@ -34,7 +34,7 @@ pub struct Rights {
     pub user: UserId,
     /// The version of the user table.
     pub user_table_version: u64,
-    /// What the token may do in the whole tree. Only an admin has this.
+    /// What the token may do in the whole file system. Only an admin's token has such a right.
     pub everywhere: Option<Right>,
     /// What the token may do with its user's jobs.
     pub jobs: Option<Right>,
@@ -42,15 +42,16 @@ pub struct Rights {
     pub volumes: Vec<Allowed>,
 }
 
-/// The error for a token that may read where it wants to write.
+/// Returns the error for a write with a token that may only read the volume.
 pub fn read_only() -> FsError {
     FsError::Denied("the token may only read here".into())
 }
 
 impl UserTable {
-    /// The rights of a token whose secret was proved. The caller checks [`Claims::until`].
+    /// Computes the rights of a token whose secret the caller has verified. Doesn't check the
+    /// expiry: the caller checks [`Claims::until`].
     pub fn rights(&self, claims: &Claims) -> FsResult<Rights> {
-        // The epochs of users begin at 1.
+        // No user has epoch 0. That epoch marks a token that only opens the web page.
         if claims.epoch == 0 {
             let why = "this token opens only the web page: `ebb token create` makes one for files";
             return Err(FsError::Denied(why.into()));
@@ -127,8 +128,8 @@ impl Rights {
         own.max(self.everywhere)
     }
 
-    /// Checks an access to an inode of this volume. `Stale` if the token may not even read it: that
-    /// is also the error for an inode that doesn't exist.
+    /// Checks that the token has the `wanted` right in this volume. If the token may not even read
+    /// the volume, the error is `Stale`, the same as for an inode that doesn't exist.
     pub fn check(&self, volume: VolumeId, wanted: Right) -> FsResult<()> {
         match self.right_in(volume) {
             None => Err(FsError::Stale),
@@ -137,12 +138,14 @@ impl Rights {
         }
     }
 
-    /// The token's volume that has this path. Paths have no slash at either end.
+    /// Finds the volume that contains `path`, among those that the token may use. Paths have no
+    /// slash at either end.
     pub fn volume_at(&self, path: &str) -> Option<&Allowed> {
         self.volumes.iter().find(|volume| is_within(path, &volume.path))
     }
 
-    /// The names in a directory outside of volumes that lead to the token's volumes, in order.
+    /// Returns the sorted names in `dir` that lead down to the token's volumes. `dir` is a
+    /// directory outside of all volumes.
     pub fn names_in(&self, dir: &str) -> Vec<&str> {
         let below = self.volumes.iter().filter(|v| v.path != dir && is_within(&v.path, dir));
         let rests = below.map(|volume| volume.path[dir.len()..].trim_start_matches('/'));
@@ -156,17 +159,17 @@ impl Rights {
 /// The token with which a session was opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Holder {
-    /// Its user.
+    /// The token's user.
     pub user: UserId,
-    /// [`Claims::principal`].
+    /// A hash that identifies the token across renewals ([`Claims::principal`]).
     pub principal: u128,
-    /// [`Claims::until`].
+    /// When the token expires, in seconds since 1970 ([`Claims::until`]).
     pub until: u64,
     /// The version of the user table that allowed the session.
     pub user_table_version: u64,
 }
 
-/// Something that a request needs.
+/// A permission that a token must have for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
     /// A right in an inode's volume.
@@ -177,12 +180,13 @@ pub enum Need {
     Job(u64),
     /// The right to begin a job.
     NewJob,
-    /// The rights of an operator. The text says what for.
+    /// The rights of an operator. The text names the action, for the error message.
     Operator(&'static str),
 }
 
 impl Op {
-    /// What a token needs for this operation. The first inode selects the metadata shard.
+    /// Returns the permissions that a token needs for this operation. The first inode in the list
+    /// selects the metadata shard.
     pub fn needs(&self) -> Vec<Need> {
         let write = |inode: &InodeId| Need::Inode(*inode, Right::Write);
         let right = |writes| if writes { Right::Write } else { Right::Read };
@@ -195,14 +199,16 @@ impl Op {
             | Self::Imply { parent, .. }
             | Self::Delete { parent, .. }
             | Self::Reserve { dir: parent, .. } => vec![write(parent)],
-            // The leader drops wanted directories that the token may not write. So the session has
-            // no delegation there, and the state machine drops its changes there.
+            // A batch needs no check here. The leader never delegates a directory that the token
+            // may not write, and the state machine drops changes in directories that aren't
+            // delegated.
             Self::Batch(_) => Vec::new(),
             Self::Rename { parent, new_parent, .. } => vec![write(new_parent), write(parent)],
             Self::Link { inode, parent, .. } => vec![write(parent), write(inode)],
             Self::Publish(p) => match &p.source {
                 Source::InlineData(_) => vec![write(&p.parent)],
-                // Otherwise a token could forge an MD5 or a checksum.
+                // Only a gateway may set an etag and headers. Otherwise a user could forge an MD5
+                // or a checksum.
                 Source::Reserved { object: Some(_), .. } => {
                     vec![write(&p.parent), Need::Operator("the PUT of a gateway")]
                 }
@@ -225,8 +231,8 @@ impl Op {
             Self::SetAttr { inode, .. }
             | Self::SetXattr { inode, .. }
             | Self::Extend { inode, .. } => vec![write(inode)],
-            // A claim to the end of a file stops all other writers, so tokens get it only through
-            // `Append`.
+            // The append lock stops all other writers, so a token may take it only through
+            // `Append`, which needs the right to write.
             Self::Lock { lock, .. }
                 if lock.owner == END_OWNER && *lock != end(LockMode::Unlock) =>
             {
@@ -237,7 +243,8 @@ impl Op {
             }
             Self::BeginJob { .. } => vec![Need::NewJob],
             Self::HoldJob { job, .. } | Self::EndJob { job } => vec![Need::Job(*job)],
-            // These only give up what the session has.
+            // These operations need no right, because they only give up what the session already
+            // has.
             Self::Release { .. } | Self::Cancel { .. } => Vec::new(),
         }
     }
@@ -278,7 +285,7 @@ impl Query {
             | Self::Held(inode)
             | Self::Fetch(inode, _) => Some(Need::Inode(*inode, Right::Read)),
             Self::Rights(Some(_)) => Some(Need::Operator("the rights of another token")),
-            // The leader answers these with the token's part only.
+            // These queries need no right: the leader limits the reply to what the token may see.
             Self::Resolve { .. } | Self::Jobs | Self::Rights(None) => None,
             Self::Map { .. } | Self::StatFs | Self::Handles { .. } => None,
         }
@@ -293,7 +300,7 @@ impl AdminCall {
             Self::Flush { inode, .. } | Self::Evict { inode } | Self::Clear { inode } => {
                 Some(Need::Inode(*inode, Right::Write))
             }
-            // The leader answers with the token's part only.
+            // These calls need no right: the leader limits the reply to what the token may see.
             Self::Volumes | Self::Usage { .. } => None,
             Self::Change(_)
             | Self::Users

@@ -28,13 +28,14 @@ use std::collections::BTreeMap;
 /// Maximum number of shards.
 pub const SHARDS_MAX: u8 = 64;
 
-/// In a handle's number, the bits from here on name the shard that made it.
+/// The bit position, within a handle id, of the number of the metadata shard that issued the
+/// handle.
 pub const HANDLE_SHARD_SHIFT: u32 = 56;
 
 /// A shard's number, and how many shards there are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Shard {
-    /// Its number, below `count`.
+    /// This shard's number, below `count`.
     pub own: u8,
     /// Number of shards.
     pub count: u8,
@@ -48,16 +49,17 @@ impl Shard {
     pub const fn has_others(self) -> bool {
         self.count > 1
     }
-    /// Whether this is the first shard, which the others copy.
+    /// Whether this is shard 0, from which the other shards copy the cluster map and the user
+    /// table.
     pub const fn is_first(self) -> bool {
         self.own == 0
     }
-    /// Whether this shard knows only a part of an inode. That is true of the root, if there are
-    /// several shards.
+    /// Whether this shard knows only some of the inode's entries. That is true only of the root
+    /// directory, and only if there are several shards.
     pub const fn has_part_of(self, inode: InodeId) -> bool {
         self.has_others() && inode.0 == InodeId::ROOT.0
     }
-    /// The other shards.
+    /// Returns the numbers of all other metadata shards.
     pub fn others(self) -> impl Iterator<Item = u8> {
         (0..self.count).filter(move |s| *s != self.own)
     }
@@ -80,7 +82,8 @@ pub fn of_name(name: &[u8], count: u8) -> u8 {
 /// The shard in which an inode was made.
 pub const fn of_inode(inode: InodeId, count: u8) -> u8 {
     let shard = (inode.origin() & 0xff) as u8;
-    // Clusters with one shard have other numbers in these bits.
+    // In a cluster with one shard these bits may hold any value, so a value out of range means
+    // shard 0.
     if inode.0 == InodeId::ROOT.0 || shard >= count { 0 } else { shard }
 }
 
@@ -100,7 +103,8 @@ pub fn of_key(key: &str, count: u8) -> u8 {
     }
 }
 
-/// The shard of a name, unless its directory has moved to another one.
+/// Returns the shard that is responsible for a name in a directory. The result is outdated if the
+/// directory was renamed into another shard.
 pub fn of_place(dir: InodeId, name: &[u8], count: u8) -> u8 {
     if dir == InodeId::ROOT { of_name(name, count) } else { of_inode(dir, count) }
 }
@@ -108,7 +112,7 @@ pub fn of_place(dir: InodeId, name: &[u8], count: u8) -> u8 {
 /// The shard that an operation is sent to first.
 pub fn of_op(op: &Op, count: u8) -> u8 {
     let t = op.touches();
-    // The shard of the new name carries out a rename.
+    // The added name comes first, because the shard of the new name carries out a rename.
     match (t.adds.or(t.removes), t.handle, t.inode) {
         (Some(place), ..) => of_place(place.dir, place.name, count),
         (None, Some(handle), _) => of_handle(handle, count),
@@ -121,7 +125,8 @@ pub fn of_op(op: &Op, count: u8) -> u8 {
     }
 }
 
-/// Splits an operation on a list into one for each shard. `None`: the operation has no list.
+/// Splits an operation on a list of handles into one operation per metadata shard. `None`: the
+/// operation has no list.
 pub fn split(op: &Op, count: u8) -> Option<Vec<Op>> {
     fn parts<T: Copy>(all: &[T], shard: impl Fn(T) -> u8, op: fn(Vec<T>) -> Op) -> Vec<Op> {
         let mut parts: BTreeMap<u8, Vec<T>> = BTreeMap::new();
@@ -146,7 +151,8 @@ pub fn split(op: &Op, count: u8) -> Option<Vec<Op>> {
     }
 }
 
-/// The shard that a request is for, as far as the request shows it. Lists need [`split`] first.
+/// Returns the metadata shard to send a request to first. An operation on a list must be [`split`]
+/// before.
 pub fn of_request(request: &Request, count: u8) -> u8 {
     match request {
         _ if count <= 1 => 0,
@@ -177,7 +183,8 @@ pub fn of_request(request: &Request, count: u8) -> u8 {
     }
 }
 
-/// The shard to send the request to instead, and the number of shards.
+/// If the response redirects to another metadata shard, returns that shard and the number of
+/// shards.
 pub const fn elsewhere(response: &Response) -> Option<(u8, u8)> {
     match response {
         Response::Op(Err(FsError::Elsewhere { shard, count }))
@@ -190,107 +197,118 @@ pub const fn elsewhere(response: &Response) -> Option<(u8, u8)> {
 /// Requests of metadata servers to other shards; role `Meta` only.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum ShardCall {
-    /// To the first shard: the state that the others copy. The reply is delayed for a while if
-    /// neither the map nor the user table is newer than these versions. Reply `Followed`.
+    /// Asks the first shard for the state that the other shards copy. The arguments are the
+    /// caller's versions of the cluster map and the user table. If both are current, the reply is
+    /// delayed for a while. Reply `Followed`.
     Follow(MapVersion, u64),
-    /// How much of each volume is used in the shard. Reply `Uses`.
+    /// Asks for the bytes and names of each volume in the shard. Reply `Uses`.
     Uses,
-    /// The shard's part of the bill that may not be in the bucket yet. Reply `Hours`.
+    /// Asks for the shard's lines of the bill that may not be stored in the bucket yet. Reply
+    /// `Hours`.
     Hours,
     /// Stores the shard's part of the bill in the bucket. Reply `Done`.
     StoreHours,
-    /// Refuses if a file has hard links both inside and outside of this directory. Reply `Done`.
+    /// Checks that no file has hard links both inside and outside of the directory with this path,
+    /// and fails otherwise. Reply `Done`.
     CheckBorder(String),
-    /// To the first shard: the client of a session. Reply `Session`.
+    /// Asks the first shard for the client of a session. Reply `Session`.
     Session(SessionId),
-    /// To the first shard: which of these sessions have ended. Reply `Sessions`.
+    /// Asks the first shard which of these sessions have ended. Reply `Sessions`.
     Ended(Vec<SessionId>),
-    /// To the first shard: makes the groups of a pool. Reply `Done`.
+    /// Asks the first shard to create the placement groups of this pool. Reply `Done`.
     OpenPool(u16),
-    /// To the first shard: registers the Raft group of this name, which is still empty, as the
-    /// shard of this number (PROTOCOL R68). Reply `Done`.
+    /// Asks the first shard to register the still empty Raft group with this name as the shard with
+    /// this number (PROTOCOL R68). Reply `Done`.
     Found(u8, String),
-    /// The voters of the shard. Reply `Voters`.
+    /// Lists the Raft voters of the shard. Reply `Voters`.
     Voters,
-    /// The server of that number and address becomes a voter. Reply `Done`.
+    /// Adds the metadata server with this id and address as a Raft voter of the shard. Reply
+    /// `Done`.
     AddVoter(u64, String),
-    /// Removes the voter. Reply `Done`.
+    /// Removes the Raft voter with this id from the shard. Reply `Done`.
     RemoveVoter(u64),
-    /// Asks the voter to become the leader. Reply `Done`, whether it does or not.
+    /// Asks the voter with this id to become the shard's leader. Reply `Done`, whether or not it
+    /// becomes the leader.
     TransferLeadership(u64),
-    /// The sequence of the shard's state machine, after all requests answered so far. Reply
-    /// `Number`.
+    /// Asks for the number of commands that the shard's state machine has applied, including all
+    /// requests answered so far. Reply `Number`.
     Sequence,
-    /// Which of these groups wait for a lost member that may have the only copy of data. Each comes
-    /// with the state machine's sequence when the member was cut off. Reply `Groups`.
+    /// Asks which of these placement groups must wait for a lost member, because the member may
+    /// have the only copy of data. Each group comes with the shard's count of applied commands when
+    /// the member's lease ended. Reply `Groups`.
     Held(Vec<(PgId, u64)>),
     /// Stores inodes in S3. Reply `Number`: how many failed.
     Flush(Vec<InodeId>),
-    /// Stores those of the inodes that have no key (R89). Reply `Number`: how many failed.
+    /// Copies those listed inodes to S3 that have no key of their own, such as files of jobs (R89).
+    /// Reply `Number`: how many failed.
     Spill(Vec<InodeId>),
-    /// Gives up the files of jobs that only a lost node had (R91). With a sequence as in `Held`,
-    /// and the map that says which groups the node has. Reply `Done`.
+    /// Gives up the files of jobs that only a lost node had (R91). The arguments are the node, the
+    /// shard's count of applied commands when the node's lease ended, and the version of the
+    /// cluster map that lists the node's placement groups. Reply `Done`.
     GiveUpJobFiles(NodeId, u64, MapVersion),
-    /// Stores an inode whose old object blocks a key; with `true` under its temporary key. Reply
-    /// `Number`: 0 if it was stored.
+    /// Flushes an inode whose old object occupies an S3 key that another inode needs. With `true`,
+    /// stores the inode under a temporary key. Reply `Number`: 0 if the inode was stored.
     MakeWay(InodeId, bool),
-    /// Whether these inodes are dirty in these groups. Reply `Dirty`.
+    /// Asks for each pair whether the inode is dirty in the placement group. Reply `Dirty`.
     Dirty(Vec<(PgId, InodeId)>),
-    /// The data that would be lost with a cut-off node; with `yes`, gives it up. Reply `Abandoned`.
+    /// Reports the data that would be lost with an unreachable node. With `yes`, gives that data
+    /// up. Reply `Abandoned`.
     Abandon {
         /// The node.
         node: NodeId,
-        /// As in `Held`.
+        /// The shard's count of applied commands when the node's lease ended.
         cut_off: u64,
-        /// The map that says which groups only this node has. Waits until the shard has it.
+        /// The version of the cluster map that shows which placement groups only this node has. The
+        /// call waits until the shard has this version.
         map: MapVersion,
-        /// Give the data up.
+        /// Whether to discard the data. If false, the call only reports what would be lost.
         yes: bool,
     },
-    /// Counts of the shard. Reply `Counts`.
+    /// Asks for the shard's statistics. Reply `Counts`.
     Counts,
     /// Starts (`true`) or cancels the shutdown of the cluster. Reply `Done`.
     ShutDown(bool),
     /// Stores everything that is dirty. Reply `Number`: how much is left to do.
     Drain,
-    /// Prepares the move of a name to another shard. Reply `Payload`.
+    /// Prepares a rename to another shard: the first phase of a two-phase commit. Reply `Payload`.
     Prepare(Prepare),
     /// Ends a prepared transaction: committed (`true`) or aborted. Reply `Done`.
     Finish(u128, bool),
-    /// Asks whether a transaction was committed. If not, it never will be. Reply `Decided`.
+    /// Asks whether the shard has committed a rename transaction. If not, the shard will never
+    /// commit it. Reply `Decided`.
     Decide(u128),
-    /// Messages from the outbox of this shard. Reply `Done`.
+    /// Delivers messages from the outbox of the shard with this number. Reply `Done`.
     Messages(u8, Vec<OutboxMessage>),
     /// Recalls the open leases on files that have left this shard and were unlinked since (R95).
     /// Reply `Inodes`: the files on which a session may still have an open lease.
     RecallOpenLeases(Vec<InodeId>),
-    /// The root's attributes, from the names that this shard has there, for a client with a cache.
-    /// Reply `Root`.
+    /// Asks for the root directory's attributes, as they follow from this shard's entries in it, on
+    /// behalf of a client with a cache. Reply `Root`.
     Root(SessionId),
-    /// A page of the root's names that this shard has. Reply `Names`.
+    /// Reads a page of the root directory's entries that this shard has. Reply `Names`.
     Names {
         /// Starts after this name; empty: from the start.
         after: Name,
         /// Maximum number of names.
         limit: u32,
-        /// Whether attributes that S3's listing lacks are fetched.
+        /// Whether to fetch the attributes that S3's listing lacks.
         with_attrs: bool,
     },
 }
 
-/// A message to another shard, about an inode that moved there. It is sent until the other shard
-/// has taken it (PROTOCOL R66).
+/// A message to another metadata shard about an inode that was renamed into that shard. The sender
+/// repeats the message until the receiver has applied it (PROTOCOL R66).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct OutboxMessage {
-    /// Counts up at the sender.
+    /// The message's number, which rises with each message of the sending shard.
     pub number: u64,
     /// The receiving shard.
     pub to: u8,
-    /// The content.
+    /// The event that the message reports.
     pub fact: Fact,
 }
 
-/// Content of a [`OutboxMessage`].
+/// The event that an [`OutboxMessage`] reports to another metadata shard.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Fact {
     /// The inode was deleted.
@@ -310,7 +328,7 @@ pub enum Fact {
 }
 
 impl Fact {
-    /// The key of an object that isn't needed any more.
+    /// Returns the S3 key whose object the sender no longer needs, if the message is `Released`.
     pub fn released(&self) -> Option<&str> {
         match self {
             Self::Released { key, .. } => Some(key),
@@ -322,9 +340,9 @@ impl Fact {
 /// The state that the other shards copy from the first.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct Followed {
-    /// The cluster map, if it is newer.
+    /// The cluster map, if it is newer than the caller's.
     pub map: Option<ClusterMap>,
-    /// The user table, if it is newer.
+    /// The user table, if it is newer than the caller's.
     pub user_table: Option<UserTable>,
     /// Incarnation of the cluster.
     pub incarnation: Incarnation,
@@ -334,42 +352,42 @@ pub struct Followed {
     pub pressed: bool,
     /// Whether new files of latency-sensitive jobs should go to devices.
     pub is_memory_short: bool,
-    /// Wanted nodes, now and when the number was last above zero.
+    /// The wanted number of data nodes, and the last wanted number that was above zero.
     pub nodes: (u32, u32),
 }
 
-/// Counts of a shard: its data and its pending work.
+/// Statistics of a metadata shard: its data and its pending work.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ShardCounts {
     /// Known inodes, the shard's own root included.
     pub inodes: u64,
-    /// Bytes of its files.
+    /// Total size of the shard's files, in bytes.
     pub used_bytes: u64,
     /// Inodes that S3 does not hold yet.
     pub dirty_inodes: u64,
-    /// Since when the oldest dirty inode is dirty.
+    /// When the oldest dirty inode became dirty.
     pub dirty_oldest: Option<Time>,
-    /// Pending deletes and lookups.
+    /// Number of S3 keys with a pending delete or lookup.
     pub pending_keys: u64,
     /// Files whose data was lost with an abandoned node.
     pub lost_files: u64,
-    /// Renames from other shards.
+    /// Number of renames from other shards into this shard.
     pub renames: u64,
-    /// Counters of its leader.
+    /// The counters of the shard's leader, by name.
     pub counters: Vec<(String, u64)>,
-    /// The voter's number and the process id of its leader.
+    /// The voter id and the process id of the shard's leader.
     pub leader: (u64, u32),
-    /// The requests of that process to S3, for all of its shards.
+    /// Counters of the S3 requests of the leader's process, for all shards in that process.
     pub s3_requests: ebb_dataplane_protocol::stats::S3Requests,
     /// Recent duration of a sync of the leader's log, in ms.
     pub recent_sync_ms: u64,
-    /// Sums over its jobs.
+    /// Totals over the shard's jobs.
     pub jobs: JobTotals,
     /// A flush of this shard needs data nodes, and there are none.
     pub wake_wanted: bool,
-    /// Its changes that didn't get into the bucket.
+    /// The shard's changes that are overdue for S3, and its conflicts with other writers.
     pub unstored: Unstored,
-    /// Its warnings for operators.
+    /// The shard's warnings for operators.
     pub warnings: Vec<String>,
 }
 
@@ -378,7 +396,7 @@ pub struct ShardCounts {
 pub enum ShardReply {
     /// Done.
     Done,
-    /// A number.
+    /// A number, whose meaning the call's documentation gives.
     Number(u64),
     /// The state of the first shard.
     Followed(Box<Followed>),
@@ -386,23 +404,24 @@ pub enum ShardReply {
     Session(Option<(u128, String, Option<Holder>)>),
     /// A part of the bill.
     Hours(crate::bill::Hours),
-    /// Volumes.
+    /// The usage of each volume in the shard.
     Uses(Vec<VolumeUse>),
-    /// Sessions.
+    /// The sessions that have ended.
     Sessions(Vec<SessionId>),
-    /// Inodes.
+    /// The files on which a session may still have an open lease.
     Inodes(Vec<InodeId>),
     /// Voters, as their leader sees them.
     Voters(Vec<VoterStatus>),
-    /// Groups.
+    /// The placement groups that must wait for a lost member.
     Groups(Vec<PgId>),
-    /// For each inode: whether it is dirty there, and whether it is known at all.
+    /// For each pair in the call: whether the inode is dirty in the placement group, and whether
+    /// the shard knows the inode at all.
     Dirty(Vec<(bool, bool)>),
-    /// Outcome of an abandon.
+    /// What was lost by giving up a data node, or what would be lost.
     Abandoned(AbandonReport),
-    /// Counts.
+    /// The shard's statistics.
     Counts(ShardCounts),
-    /// The payload: all records of what moves.
+    /// The encoded records of all inodes that a prepared rename moves to the other shard.
     Payload(Vec<u8>),
     /// Whether the transaction was committed.
     Decided(bool),
@@ -410,14 +429,14 @@ pub enum ShardReply {
     Root(Attr, Option<Lease>),
     /// A page of the root's names.
     Names {
-        /// In name order.
+        /// The entries, in name order.
         entries: Vec<DirEntry>,
         /// Whether these are the last names.
         end: bool,
     },
 }
 
-/// The error for a reply of the wrong kind: a bug, or another version.
+/// Returns the error for a reply of the wrong kind, which means a bug or a peer of another version.
 pub fn unexpected<T>(reply: &ShardReply) -> FsResult<T> {
     Err(FsError::Io(format!("a metadata shard sent a reply of another kind: {reply:?}")))
 }

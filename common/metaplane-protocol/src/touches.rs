@@ -24,7 +24,7 @@ pub struct Touches<'a> {
     /// The name that the operation adds. If the name exists, a create opens its file and a rename
     /// replaces it.
     pub adds: Option<Place<'a>>,
-    /// Whether a file that has the name `adds` is deleted.
+    /// Whether an existing file with the name `adds` is deleted.
     pub replaces: bool,
     /// The name that the operation removes.
     pub removes: Option<Place<'a>>,
@@ -32,7 +32,7 @@ pub struct Touches<'a> {
     pub exchanges: bool,
     /// The inode in the operation's arguments.
     pub inode: Option<InodeId>,
-    /// The handle in the operation's arguments; of several, the first.
+    /// The handle in the operation's arguments, or the first handle of a list.
     pub handle: Option<HandleId>,
     /// Whether the operation may change attributes of `inode`.
     pub changes: bool,
@@ -41,8 +41,8 @@ pub struct Touches<'a> {
     pub opens: bool,
     /// Whether the operation may make a file shorter.
     pub truncates: bool,
-    /// Whether the operation makes the state grow. If the log is nearly full, such an operation is
-    /// refused, unless the name `adds` exists already.
+    /// Whether the operation makes the metadata grow. If the Raft log is nearly full, such an
+    /// operation is refused, unless the name `adds` exists already.
     pub grows: bool,
     /// Whether the operation changes nothing that other sessions see. If its reply was lost
     /// together with the session, the client may repeat it.
@@ -124,7 +124,8 @@ impl Op {
                 grows: true,
                 ..none
             },
-            // A batch needs no checks here: they were made when its directories were delegated.
+            // A batch lists no names here, because the checks for its changes were made when its
+            // directories were delegated.
             Self::Batch(_) => none,
             Self::Open { inode, open } => Touches {
                 inode: Some(*inode),
@@ -164,8 +165,8 @@ impl Op {
             }
             Self::Reserve { .. } => Touches { grows: true, is_private: true, ..none },
             Self::Cancel { .. } => Touches { is_private: true, ..none },
-            // Safe to repeat in a new session: without a hold, the first job ended with the old
-            // session.
+            // With `hold_ms` 0 the operation is safe to repeat in a new session, because a job from
+            // the first attempt ended with the old session.
             Self::BeginJob { hold_ms, .. } => Touches {
                 adds: place(InodeId::ROOT, RESERVED),
                 grows: true,

@@ -32,9 +32,9 @@ const PATH_BYTES_MAX: usize = 512;
     serde::Deserialize,
 )]
 pub struct Limits {
-    /// Bytes of files.
+    /// Maximum total size of the files, in bytes.
     pub bytes: u64,
-    /// Names.
+    /// Maximum number of directory entries.
     pub names: u64,
 }
 
@@ -44,7 +44,7 @@ impl Default for Limits {
     }
 }
 
-/// What may be done in a volume.
+/// A user's access level in a volume.
 #[derive(
     Clone,
     Copy,
@@ -61,9 +61,9 @@ impl Default for Limits {
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Right {
-    /// List, read and lock.
+    /// The user may list, read and lock files.
     Read,
-    /// Also change everything, whatever its owner and mode are.
+    /// The user may also change every file, whatever the file's owner and mode are.
     Write,
 }
 
@@ -80,13 +80,14 @@ pub enum Right {
     serde::Deserialize,
 )]
 pub struct Login {
-    /// The claim `iss` of its tokens.
+    /// The `iss` claim in the provider's tokens.
     pub issuer: String,
-    /// The claim `sub`.
+    /// The `sub` claim in the provider's tokens, which identifies the user.
     pub subject: String,
 }
 
-/// A user. The user table keeps a revoked one, who may still own volumes.
+/// A user of the cluster. A revoked user stays in the user table, because that user may still own
+/// volumes.
 #[derive(
     Clone,
     Debug,
@@ -99,21 +100,23 @@ pub struct Login {
     serde::Deserialize,
 )]
 pub struct User {
-    /// Its number, from 1 on.
+    /// The user's id, from 1 on.
     pub id: UserId,
-    /// Its name.
+    /// The user's name.
     pub name: String,
-    /// Only tokens of this epoch are valid. The epoch is a version of the user table.
+    /// The epoch that the user's tokens must have to be valid. It is the version of the user table
+    /// at which the user was added or last revoked.
     pub epoch: u64,
-    /// The version of the user table that last took a right away. Older sessions end (R118).
+    /// The version of the user table in which the user last lost a right. Sessions opened under an
+    /// older version are ended (R118).
     pub lost_at: u64,
-    /// May do all that the cluster key allows a client.
+    /// Whether the user may do all that a client with the cluster key may.
     pub is_admin: bool,
-    /// Gets no token.
+    /// Whether the user is revoked, and so gets no token.
     pub is_revoked: bool,
-    /// Identities that get a token of this user.
+    /// The OpenID Connect identities that can log in as this user.
     pub logins: Vec<Login>,
-    /// Limits of all its jobs together.
+    /// The quota for all of the user's jobs together.
     pub job_limits: Limits,
 }
 
@@ -130,20 +133,22 @@ pub struct User {
     serde::Deserialize,
 )]
 pub struct Volume {
-    /// Its number, which no other volume ever gets.
+    /// The volume's id, which is never reused.
     pub id: VolumeId,
     /// From the root, without a slash at either end.
     pub path: String,
-    /// The user who may write there, and who pays. [`UserId::OPERATOR`]: no user.
+    /// The user who pays for the volume, and may write in it. [`UserId::OPERATOR`]: no user owns
+    /// the volume.
     pub owner: UserId,
     /// The rights of other users.
     pub shares: Vec<(UserId, Right)>,
-    /// Its quota.
+    /// The volume's quota.
     pub limits: Limits,
 }
 
 impl Volume {
-    /// What a user may do here, apart from being an admin.
+    /// Returns a user's right in the volume as its owner or through a share. Ignores whether the
+    /// user is an admin.
     pub fn right_of(&self, user: UserId) -> Option<Right> {
         let shared = || self.shares.iter().find(|(id, _)| *id == user).map(|(_, right)| *right);
         (self.owner == user).then_some(Right::Write).or_else(shared)
@@ -170,46 +175,47 @@ pub fn is_within(path: &str, dir: &str) -> bool {
     serde::Deserialize,
 )]
 pub struct UserTable {
-    /// Grows with each change, to at least the time in ms. So even a table that is started anew
-    /// repeats no epoch. 0: there was no change yet.
+    /// The table's version. Each change raises it to at least the time in ms since 1970, so even a
+    /// table that starts anew repeats no user's epoch. 0: there was no change yet.
     pub version: u64,
     /// The number of the newest volume.
     pub last_volume: VolumeId,
-    /// In the order of their numbers, without a gap.
+    /// All users, in the order of their ids, which have no gaps.
     pub users: Vec<User>,
     /// The volumes. No volume is below another.
     pub volumes: Vec<Volume>,
 }
 
-/// A change of the user table. Each may be repeated.
+/// A change of the user table. Each change is safe to repeat.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Change {
     /// Adds a user, or changes one. A revoked user may get tokens again.
     AddUser {
-        /// Its name.
+        /// The user's name.
         name: String,
-        /// `None`: as before, or no admin.
+        /// Whether the user is an admin. `None` keeps the setting; a new user is then no admin.
         is_admin: Option<bool>,
-        /// Further logins.
+        /// OpenID Connect identities to add to the user.
         logins: Vec<Login>,
-        /// `None`: as before, or no limits.
+        /// The quota for all of the user's jobs. `None` keeps the quota; a new user then has no
+        /// limits.
         job_limits: Option<Limits>,
     },
-    /// Ends all tokens, logins and sessions of the user of this name. Its files stay.
+    /// Ends all tokens, logins and sessions of the user with this name. The user's files stay.
     Revoke(String),
     /// Makes a directory a volume. The directory needn't exist yet.
     CreateVolume {
-        /// Its path.
+        /// The directory's path.
         path: String,
         /// The owner's name.
         owner: Option<String>,
-        /// Its quota.
+        /// The volume's quota.
         limits: Limits,
     },
     /// Makes the volume of this path an ordinary directory. Its files stay.
     RemoveVolume(String),
-    /// Like `RemoveVolume`, for a volume whose files the caller deletes. So no session has to end
-    /// (R118).
+    /// Removes a volume whose files the caller deletes. Unlike `RemoveVolume`, ends no session of
+    /// the volume's users (R118).
     DeleteVolume(String),
     /// Sets what a user may do in a volume.
     Share {
@@ -217,16 +223,16 @@ pub enum Change {
         path: String,
         /// The user's name.
         user: String,
-        /// `None`: nothing.
+        /// The user's new right. `None` takes all access away.
         right: Option<Right>,
     },
-    /// Sets limits of a volume. `None` leaves one as it is.
+    /// Sets the quota of a volume. A limit that is `None` stays unchanged.
     Limit {
         /// The volume's path.
         path: String,
-        /// As in [`Limits`].
+        /// Maximum total size of the volume's files, in bytes.
         bytes: Option<u64>,
-        /// As in [`Limits`].
+        /// Maximum number of directory entries in the volume.
         names: Option<u64>,
     },
 }
@@ -236,13 +242,13 @@ fn invalid<T>(why: String) -> FsResult<T> {
 }
 
 impl UserTable {
-    /// The user of a name.
+    /// Finds the user with this name.
     pub fn user(&self, name: &str) -> FsResult<&User> {
         let found = self.users.iter().find(|user| user.name == name);
         found.ok_or_else(|| FsError::Invalid(format!("no user {name:?}: `ebb user add` adds one")))
     }
 
-    /// The user of a number.
+    /// Finds the user with this id.
     pub fn user_of(&self, id: UserId) -> Option<&User> {
         self.users.get((id.0 as usize).checked_sub(1)?)
     }
@@ -254,12 +260,13 @@ impl UserTable {
         })
     }
 
-    /// The volume of a path.
+    /// Finds the volume with exactly this path.
     pub fn volume(&self, path: &str) -> FsResult<&Volume> {
         Ok(&self.volumes[self.volume_index(path)?])
     }
 
-    /// The user table after a change at `now_ms`. It has the same version if nothing changes.
+    /// Returns a copy of the user table with `change` applied at time `now_ms`. The version stays
+    /// the same if the change has no effect.
     pub fn changed(&self, change: &Change, now_ms: u64) -> FsResult<Self> {
         let mut next = self.clone();
         let version = now_ms.max(self.version.saturating_add(1));
@@ -408,15 +415,16 @@ pub struct VolumeStatus {
     pub path: String,
     /// The owner's name.
     pub owner: Option<String>,
-    /// Other users. Only the owner and operators see more than their own share.
+    /// The other users with access, and their rights. A caller who is neither the owner nor an
+    /// operator sees only their own share.
     pub shares: Vec<(String, Right)>,
-    /// Its quota.
+    /// The volume's quota.
     pub limits: Limits,
-    /// Bytes of its files.
+    /// Total size of the volume's files, in bytes.
     pub bytes: u64,
-    /// Its names.
+    /// Number of directory entries in the volume.
     pub names: u64,
-    /// Whether these numbers are final; if not, the files are still being counted.
+    /// Whether `bytes` and `names` are final. If false, the volume's files are still being counted.
     pub counted: bool,
 }
 
@@ -425,10 +433,10 @@ pub struct VolumeStatus {
 pub struct VolumeUse {
     /// The volume.
     pub id: VolumeId,
-    /// As in [`VolumeStatus`].
+    /// Total size of the volume's files in this shard, in bytes.
     pub bytes: u64,
-    /// As in [`VolumeStatus`].
+    /// Number of the volume's directory entries in this shard.
     pub names: u64,
-    /// As in [`VolumeStatus`].
+    /// Whether `bytes` and `names` are final. If false, the volume's files are still being counted.
     pub counted: bool,
 }

@@ -15,21 +15,22 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// The attributes of a file: names and values, in the order of the names.
 pub type Xattrs = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// Maximum length of a name, as in Linux.
+/// Maximum length of an extended attribute's name in bytes, as in Linux.
 pub const XATTR_NAME_BYTES_MAX: usize = 255;
-/// Maximum length of a value, as in Linux. All attributes of a file together have less room:
-/// [`XATTRS_TEXT_BYTES_MAX`].
+/// Maximum length of an extended attribute's value in bytes, as in Linux. The limit for all
+/// attributes of a file together is lower: [`XATTRS_TEXT_BYTES_MAX`].
 pub const XATTR_VALUE_BYTES_MAX: usize = 64 << 10;
 /// Maximum length of the text of a file's attributes. The longest metadata of an object, with this
 /// text and the names of the headers, stays below S3's limit of 2,048 bytes.
 pub const XATTRS_TEXT_BYTES_MAX: usize = 1_500;
 
-/// On a directory: how many copies the data of files made there has, in place of the cluster's
-/// number. `3`, or `3/2` if writes need two in-sync copies of the three.
+/// The directory attribute that sets the number of copies for the data of files created in the
+/// directory, in place of the cluster's default. Example values: `3`, or `3/2` if writes need two
+/// of the three copies in sync.
 pub const REPLICAS: &[u8] = b"user.ebb.replicas";
 
-/// The copies that a value of [`REPLICAS`] sets: one to five, and how many of them must be in-sync.
-/// `None`: invalid.
+/// Parses a value of [`REPLICAS`]: one to five copies, and how many copies must be in sync. `None`:
+/// the value is invalid.
 pub fn copies_of_text(value: &[u8]) -> Option<Copies> {
     let (replicas, least) = match value {
         [replicas] => (replicas, &b'1'),
@@ -41,7 +42,7 @@ pub fn copies_of_text(value: &[u8]) -> Option<Copies> {
     copies.pool().map(|_| copies)
 }
 
-/// The value of [`REPLICAS`] for these copies.
+/// Formats a number of copies as a value of [`REPLICAS`].
 pub fn copies_text(copies: Copies) -> String {
     match copies {
         Copies { replicas, min_in_sync: 1 } => replicas.to_string(),
@@ -49,15 +50,15 @@ pub fn copies_text(copies: Copies) -> String {
     }
 }
 
-/// The copies that a directory's attributes set for files made there.
+/// Returns the number of copies that a directory's attribute [`REPLICAS`] sets for new files.
 pub fn copies_of(xattrs: &Xattrs) -> Option<Copies> {
     let (_, value) = xattrs.iter().find(|(name, _)| name == REPLICAS)?;
-    // A bucket may have `5/5` from an earlier version, which allowed it.
+    // An earlier version allowed `5/5`, so a bucket may still have that value. It is read as `5/4`.
     copies_of_text(if value == b"5/5" { b"5/4" } else { value })
 }
 
-/// In earlier versions this attribute set a quota. It is refused now, so that no script relies on
-/// it.
+/// The attribute that set a quota in earlier versions. Setting it is refused now, so that no script
+/// relies on a quota that isn't enforced.
 const QUOTA: &[u8] = b"trusted.ebb.quota";
 
 /// Whether a token needs an operator's rights to change this attribute (docs/change/PROTOCOL.md, R120).
@@ -67,11 +68,13 @@ pub fn is_for_operators(name: &[u8]) -> bool {
     name.starts_with(b"trusted.") || name == REPLICAS || name == OUTSIDE
 }
 
-/// On a directory: how long clients may see the old state of objects below it that others changed
-/// in the bucket. `30s`; `open`: each open asks S3; `never`: S3 isn't asked again.
+/// The directory attribute that limits how long clients may see the old state of an object that
+/// another program changed in the bucket. Values: a duration such as `30s`, `open` (each open asks
+/// S3), or `never` (S3 isn't asked again).
 pub const OUTSIDE: &[u8] = b"user.ebb.outside";
 
-/// The value of [`OUTSIDE`] in milliseconds; 0: `open`; `u64::MAX`: `never`. `None`: invalid.
+/// Parses a value of [`OUTSIDE`] into milliseconds: 0 for `open`, `u64::MAX` for `never`. `None`:
+/// the value is invalid.
 pub fn outside_ms_of_text(value: &[u8]) -> Option<u64> {
     match value {
         b"open" => Some(0),
@@ -83,14 +86,14 @@ pub fn outside_ms_of_text(value: &[u8]) -> Option<u64> {
     }
 }
 
-/// The value that a directory's attributes set.
+/// Returns the value of [`OUTSIDE`] in a directory's attributes, in milliseconds.
 pub fn outside_ms_of(xattrs: &Xattrs) -> Option<u64> {
     let (_, value) = xattrs.iter().find(|(name, _)| name == OUTSIDE)?;
     outside_ms_of_text(value)
 }
 
-/// On a directory: `true` if the size and time in S3's listing are enough for everything below it.
-/// Then `stat` and an open for reading send no HEAD.
+/// The directory attribute that says whether the size and time in S3's listing are enough for all
+/// files below the directory. If it is `true`, `stat` and an open for reading send no HEAD.
 pub const LISTING_IS_ENOUGH: &[u8] = b"user.ebb.listing_is_enough";
 
 fn bool_of_text(value: &[u8]) -> Option<bool> {
@@ -103,8 +106,9 @@ pub fn listing_is_enough_of(xattrs: &Xattrs) -> Option<bool> {
     bool_of_text(value)
 }
 
-/// On a directory: `through` if calls that change files below it return only when the bucket has
-/// the change. `back` ends that for a directory further down.
+/// The directory attribute that selects write-through. With `through`, calls that change files
+/// below the directory return only when the bucket has the change. `back` on a subdirectory
+/// restores write-back there.
 pub const DURABILITY: &[u8] = b"user.ebb.durability";
 
 fn is_write_through_of_text(value: &[u8]) -> Option<bool> {
@@ -124,7 +128,7 @@ pub fn is_write_through_of(xattrs: &Xattrs) -> Option<bool> {
 /// Condition for setting an attribute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum XattrMode {
-    /// None: replaces an old value.
+    /// No condition: the attribute is created, or its value is replaced.
     Any,
     /// XATTR_CREATE: the attribute must not exist.
     Create,
@@ -203,13 +207,13 @@ pub fn change(
     Ok(())
 }
 
-/// Bytes of [`text`].
+/// Returns the length in bytes of the text that [`text`] would produce.
 pub fn text_bytes(xattrs: &Xattrs) -> usize {
     let items: usize = xattrs.iter().map(|(name, value)| item_bytes(name, value) + 1).sum();
     items.saturating_sub(1)
 }
 
-/// The text of a file's attributes.
+/// Encodes a file's extended attributes in the text form that is stored in S3 metadata and dumps.
 pub fn text(xattrs: &Xattrs) -> String {
     let mut text = String::with_capacity(text_bytes(xattrs));
     for (name, value) in xattrs {
@@ -228,7 +232,8 @@ pub fn text(xattrs: &Xattrs) -> String {
     text
 }
 
-/// Parses the text form. `None`: it isn't valid, or is longer than Ebbtide's texts may be.
+/// Parses the text form of extended attributes. `None`: the text is invalid, or longer than
+/// [`XATTRS_TEXT_BYTES_MAX`].
 pub fn of_text(text: &str) -> Option<Xattrs> {
     if text.len() > XATTRS_TEXT_BYTES_MAX {
         return None;

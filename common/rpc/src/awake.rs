@@ -20,31 +20,35 @@ use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
-/// Time between two ticks.
+/// Interval at which a thread or a runtime task ticks the clock, which proves that the process is
+/// running.
 const TICK: Duration = Duration::from_millis(250);
-/// How far the clock may run ahead of the last tick. So one stall counts for at most this time.
+/// Maximum time by which the clock may run ahead of its last tick. So a stall of the process counts
+/// against timeouts for at most this time.
 const LEAD: Duration = Duration::from_secs(1);
 
-/// A runtime is overloaded if a task needs longer than this to be scheduled [`STEPS`] times.
-/// Connecting and sending a heartbeat takes as many steps, and a data node has twice this time for
-/// it.
+/// Maximum time that a task may need to be scheduled [`STEPS`] times. Beyond it, the tokio runtime
+/// counts as overloaded. Connecting and sending a heartbeat needs as many schedulings, and a data
+/// node has twice this time to do so.
 const LAG_MAX: Duration = Duration::from_millis(500);
 const STEPS: usize = 5;
-/// This many late ticks in a row cause a warning. One stall causes one late tick.
+/// Number of consecutive late ticks after which the server logs that it is overloaded. A single
+/// stall causes only one late tick.
 const LATE_TICKS_WARNED: u64 = 3;
-/// While ticks are late, only one in this many advances the clock. That is enough time to hear from
-/// a live peer. The clock must not stop for good, because a dead peer must be noticed eventually:
-/// the retries of its clients may be the cause of the overload.
+/// While the runtime is overloaded, only one tick in this many advances the clock, which leaves
+/// enough time to hear from a live peer. The clock must not stop for good, because a dead peer must
+/// be noticed eventually: the retries of that peer's clients may be the cause of the overload.
 const LATE_TICKS_PER_TICK: u64 = 8;
 /// Minimum pause between two checks of a deadline. It prevents a busy loop while the clock is
 /// stopped.
 const RECHECK_MIN: Duration = Duration::from_millis(50);
 
-/// The state of the clock. Its caller passes the machine's time, in ns.
+/// A clock that excludes the time in which the process was stalled. Callers pass in the system's
+/// monotonic time, in ns.
 struct Clock {
-    /// The time of all stalls before the last tick.
+    /// Total duration of all stalls before the last tick, in ns.
     stalled_ns: AtomicU64,
-    /// The clock stops here until the next tick.
+    /// The reading at which the clock stops unless another tick comes first, in ns.
     limit_ns: AtomicU64,
 }
 
@@ -53,8 +57,9 @@ impl Clock {
         Self { stalled_ns: AtomicU64::new(0), limit_ns: AtomicU64::new(LEAD.as_nanos() as u64) }
     }
 
-    /// The time awake, and the time of all stalls. The order of the reads keeps the clock from
-    /// going back, wherever the caller is stopped.
+    /// Returns the time that the process has run, and the total time of its stalls, in ns. The
+    /// order of the loads keeps the clock from going back, wherever the calling thread is
+    /// suspended.
     fn read(&self, machine_ns: impl FnOnce() -> u64) -> (u64, u64) {
         let (limit, stalled) = (self.limit_ns.load(SeqCst), self.stalled_ns.load(SeqCst));
         let machine = machine_ns();
@@ -62,7 +67,8 @@ impl Clock {
         (awake, machine - awake)
     }
 
-    /// One thread at a time may call this.
+    /// Records that the process is running, which lets the clock advance further. Only one thread
+    /// at a time may call this.
     fn tick(&self, machine_ns: impl FnOnce() -> u64) {
         let (awake, stalled) = self.read(machine_ns);
         self.stalled_ns.store(stalled, SeqCst);
@@ -70,15 +76,17 @@ impl Clock {
     }
 }
 
-/// The clock of this process.
+/// The process-wide clock, and the state of the thread or task that ticks it.
 struct Process {
     begun: std::time::Instant,
     clock: Clock,
-    /// Whether a runtime ticks, in place of the thread.
+    /// Whether a tokio task ticks the clock, in place of the dedicated thread.
     has_runtime: AtomicBool,
-    /// The id of the process that has started the thread.
+    /// The id of the process that has started the ticking thread. A forked child sees another id
+    /// than its own, and starts a new thread.
     started_by: AtomicU32,
-    /// The id of the process that is in a tick, or 0.
+    /// The id of the process while one of its threads is ticking the clock, and otherwise 0. Serves
+    /// as a lock that a forked child can ignore.
     ticking: AtomicU32,
 }
 
@@ -103,7 +111,7 @@ impl Process {
         (awake, stalled)
     }
 
-    /// Starts the thread, once in each process.
+    /// Starts the thread that ticks the clock, unless this process has started it already.
     fn start(&'static self) {
         let pid = std::process::id();
         if self.started_by.swap(pid, SeqCst) == pid {
@@ -121,7 +129,7 @@ impl Process {
         }
     }
 
-    /// Does nothing while another thread of this process ticks.
+    /// Ticks the clock, unless another thread of this process is doing so right now.
     fn tick(&self) {
         let pid = std::process::id();
         if self.ticking.swap(pid, SeqCst) != pid {
@@ -131,9 +139,9 @@ impl Process {
     }
 }
 
-/// From now on, time in which the caller's runtime is blocked or overloaded also counts as a stall.
-/// Typical causes are logging to a disk that hangs, and too many clients. The runtime must live as
-/// long as the process.
+/// Makes the caller's tokio runtime tick the clock. From now on, time in which that runtime is
+/// blocked or overloaded doesn't count against timeouts either. Typical causes are logging to a
+/// disk that hangs, and too many clients. The runtime must live as long as the process.
 pub fn follow_runtime() {
     tokio::spawn(async {
         PROCESS.has_runtime.store(true, SeqCst);
@@ -155,12 +163,12 @@ pub fn follow_runtime() {
     });
 }
 
-/// The time of all stalls of this process so far.
+/// Returns the total time for which this process has been stalled so far.
 pub fn stalled() -> Duration {
     Duration::from_nanos(PROCESS.read().1)
 }
 
-/// A time on this clock.
+/// A point in time on a clock that stands still while this process is stalled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Instant(Duration);
 
@@ -170,7 +178,7 @@ impl Instant {
         Self(Duration::from_nanos(PROCESS.read().0))
     }
 
-    /// The time that this process has run since then.
+    /// Returns the time that this process has run since this instant, without stalls.
     pub fn elapsed(self) -> Duration {
         Self::now().0.saturating_sub(self.0)
     }
@@ -193,7 +201,7 @@ impl Add<Duration> for Instant {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Elapsed;
 
-/// Like [`tokio::time::timeout`], on this clock.
+/// Like [`tokio::time::timeout`], but time in which this process is stalled doesn't count.
 pub fn timeout<F: Future>(
     limit: Duration,
     work: F,
@@ -201,7 +209,7 @@ pub fn timeout<F: Future>(
     timeout_at(Instant::now() + limit, work)
 }
 
-/// Like [`tokio::time::timeout_at`], on this clock.
+/// Like [`tokio::time::timeout_at`], but time in which this process is stalled doesn't count.
 pub async fn timeout_at<F: Future>(deadline: Instant, work: F) -> Result<F::Output, Elapsed> {
     let mut work = std::pin::pin!(work);
     let mut pause = deadline.left();

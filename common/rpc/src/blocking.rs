@@ -8,7 +8,7 @@ use std::io::{self, BufRead, BufReader, IoSlice, Read, Write};
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 
-/// A socket after its handshake.
+/// A blocking connection that has completed the handshake, and encrypts if the handshake said so.
 #[derive(Debug)]
 pub struct Stream {
     socket: BufReader<TcpStream>,
@@ -61,12 +61,12 @@ impl Stream {
         }
     }
 
-    /// The socket below TLS.
+    /// Returns the underlying TCP socket.
     pub fn socket(&self) -> &TcpStream {
         self.socket.get_ref()
     }
 
-    /// A second handle, so that one thread can read while another writes.
+    /// Returns a second handle to the connection, so that one thread can read while another writes.
     pub fn try_clone(&self) -> io::Result<Self> {
         Ok(Self { socket: BufReader::new(self.socket().try_clone()?), tls: self.tls.clone() })
     }

@@ -25,18 +25,21 @@ use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
 
-/// Limit of calls in flight on one connection. Further calls wait (I9).
+/// Maximum number of calls in flight on one connection. Further calls wait (I9).
 const IN_FLIGHT_MAX: usize = 256;
-/// This many of the calls in flight are reserved for metadata requests that renew a lease (R150).
+/// Number of a connection's calls in flight that are reserved for lease renewals, so that other
+/// metadata requests can't block those (R150).
 const RENEWALS_RESERVED: usize = 16;
 
-/// With more calls in flight than this, several callers probably send at the same time.
+/// Number of calls in flight from which a new request is queued, so that it shares a system call
+/// with the requests of other callers.
 const CONCURRENT_CALLS_MIN: usize = 2;
 
-/// How often within its timeout a ping checks whether other bytes have arrived.
+/// Number of times within a ping's timeout that the connection checks whether any bytes have
+/// arrived.
 const PING_CHECKS: u32 = 4;
 
-/// A connection to one port.
+/// A client's connection to one server port. It carries many calls at once.
 #[derive(Clone)]
 pub struct Connection {
     inner: Arc<Inner>,
@@ -58,11 +61,12 @@ struct Inner {
     writer: FrameWriter,
     pending: Mutex<HashMap<u64, oneshot::Sender<Frame>>>,
     next_id: AtomicU64,
-    /// Counts the bytes from the peer.
+    /// Number of bytes received from the peer so far.
     received: Arc<AtomicU64>,
     closed: AtomicBool,
     in_flight: Semaphore,
-    /// The permits of `in_flight` that are available to metadata requests other than renewals.
+    /// Limits metadata requests other than lease renewals to fewer calls than `in_flight` allows,
+    /// so that a renewal can always be sent.
     unreserved: Semaphore,
     stop: CancellationToken,
 }
@@ -103,8 +107,8 @@ impl std::fmt::Debug for Connection {
     }
 }
 
-/// Connects to one of the addresses of a name. They are tried in random order, so that a retry can
-/// reach another server if the first one accepts but can't serve.
+/// Resolves a host name, and connects to one of its addresses. The addresses are tried in random
+/// order, so that a retry can reach another server if the first server accepts but can't serve.
 async fn connect_to_any(address: &str) -> std::io::Result<TcpStream> {
     use std::hash::{BuildHasher, RandomState};
     let (mut all, hasher) =
@@ -114,7 +118,8 @@ async fn connect_to_any(address: &str) -> std::io::Result<TcpStream> {
 }
 
 impl Connection {
-    /// Connects, and runs the handshake that proves both sides (I12). `timeout` covers both steps.
+    /// Connects, and runs the handshake in which both sides authenticate (I12). `timeout` covers
+    /// both steps.
     #[boxed]
     pub async fn connect(
         address: &str,
@@ -125,7 +130,8 @@ impl Connection {
             let stream = connect_to_any(address)
                 .await
                 .map_err(|source| RpcError::Connect { address: address.to_owned(), source })?;
-            // Requests are whole frames. Waiting for more bytes would only add 40 ms.
+            // Disables Nagle's algorithm: requests are written as whole frames, so waiting for more
+            // bytes would only add 40 ms.
             let _ = stream.set_nodelay(true);
             let address = address.to_owned();
             Socket::connect(stream, identity).await.map_err(|e| match e {
@@ -169,7 +175,7 @@ impl Connection {
         &self.inner.address
     }
 
-    /// The peer's cluster.
+    /// The id of the cluster that the peer belongs to.
     pub fn cluster(&self) -> ClusterId {
         self.inner.cluster
     }
@@ -240,7 +246,8 @@ impl Connection {
             });
             (calls, crowded)
         };
-        // This check must follow the insert: an earlier close would leave the entry behind.
+        // This check must follow the insert into `pending`. Otherwise a close between the two steps
+        // would leave a call that waits for ever.
         if self.is_closed() {
             return Err(inner.closed_error());
         }
@@ -266,9 +273,10 @@ impl Connection {
         require_ok(self.call(header, body, payload, timeout).await?)
     }
 
-    /// Checks that the peer is alive. A metadata server replies with the addresses of all voters,
-    /// separated by commas (empty: an earlier version). `None`: the limit of calls in flight is
-    /// reached, so the peer may not read the ping.
+    /// Checks that the peer is alive, and returns the peer's reply. A metadata server replies with
+    /// the addresses of all voters, separated by commas; earlier versions reply with an empty body.
+    /// Returns `None` without sending if the limit of calls in flight is reached, because the peer
+    /// might then not read the ping.
     ///
     /// On a slow link the ping and its reply wait behind large frames. So `timeout` counts only
     /// time in which no byte arrives (R144). While a request arrives, the server sends keepalives.
@@ -309,8 +317,8 @@ impl Connection {
         self.meta_of(request, timeout).await.map(|(response, _)| response)
     }
 
-    /// Like [`Self::meta`]. Also returns the log index of the last membership change that the
-    /// server knows.
+    /// Sends a metadata request like [`Self::meta`]. Also returns the Raft log index of the last
+    /// membership change that the server knows.
     pub(crate) async fn meta_of(
         &self,
         request: &Request,

@@ -6,23 +6,24 @@ use ebb_dataplane_protocol::auth::{ClusterKey, Proof};
 use ebb_dataplane_protocol::token::Token;
 use std::path::{Path, PathBuf};
 
-/// A caller's secret, and the servers' public key.
+/// The secret with which a caller authenticates, and the means to verify the server's public key.
 #[derive(Clone, Debug)]
 pub enum Credential {
-    /// For servers and operators.
+    /// The cluster key, which servers and operators have.
     Key(ClusterKey),
-    /// For a user's calls to metadata servers.
+    /// A user's token, which metadata servers accept.
     Token {
-        /// The token.
+        /// The token as it was last read.
         token: Token,
-        /// The file that the token was read from. Another program may put a newer token there.
+        /// The file that the token was read from. Another program may write a renewed token to that
+        /// file.
         file: Option<PathBuf>,
     },
-    /// For a user's calls to data nodes.
+    /// The secret of a user's session, which data nodes accept in place of the user's token.
     Pass {
         /// The session's user.
         user: UserId,
-        /// The session's pass.
+        /// The secret that the metadata server issued for the session.
         pass: ClusterKey,
         /// The servers' public key.
         server: [u8; 32],
@@ -52,14 +53,14 @@ fn read(file: &Path) -> Result<Token, String> {
 }
 
 impl Credential {
-    /// The token in a file. The file is read again for each new connection, so a client outlives
-    /// its token if another program renews that. The error names the file.
+    /// Reads a token from a file. The file is read again for each new connection, so a client keeps
+    /// working if another program renews the token. The error names the file.
     pub fn of_token_file(file: &Path) -> Result<Self, String> {
         let token = read(file)?;
         Ok(Self::Token { token, file: std::path::absolute(file).ok() })
     }
 
-    /// The token, if this is one.
+    /// Returns the token, or `None` for the other kinds of credential.
     pub fn token(&self) -> Option<&Token> {
         match self {
             Self::Token { token, .. } => Some(token),
@@ -67,8 +68,8 @@ impl Credential {
         }
     }
 
-    /// This credential with the token that is in its file now. Unchanged if there is no file, or if
-    /// it can't be read.
+    /// Returns this credential with the token read again from its file. The result is unchanged if
+    /// the token has no file, or if the file can't be read.
     #[must_use]
     pub fn renewed(&self) -> Self {
         match self {
@@ -79,7 +80,8 @@ impl Credential {
         }
     }
 
-    /// The credential for data nodes, in a session with this pass.
+    /// Returns the credential to use with data nodes: the session's secret `pass` for a caller with
+    /// a token, and otherwise the same credential.
     #[must_use]
     pub fn for_data(&self, user: UserId, pass: [u8; 32]) -> Self {
         match self.token() {

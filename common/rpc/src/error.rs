@@ -15,12 +15,13 @@ pub enum RpcError {
         /// The cause.
         source: std::io::Error,
     },
-    /// Another task has just failed to connect to the same address.
+    /// No connection was attempted, because another task has just failed to connect to the same
+    /// address.
     #[error("{why}")]
     Unreachable {
         /// host:port
         address: String,
-        /// That task's error.
+        /// The error with which the other task's attempt failed.
         why: String,
     },
     /// The peer uses another protocol, or belongs to another cluster.
@@ -28,7 +29,7 @@ pub enum RpcError {
     Handshake {
         /// host:port
         address: String,
-        /// The cause.
+        /// Why the handshake failed.
         reason: String,
     },
     /// The peer is a program of another wire version.
@@ -40,7 +41,7 @@ pub enum RpcError {
     WireVersion {
         /// host:port
         address: String,
-        /// The peer's version.
+        /// The peer's wire version.
         theirs: u8,
     },
     /// The peer has another cluster key (I12).
@@ -60,7 +61,7 @@ pub enum RpcError {
     Timeout {
         /// host:port
         address: String,
-        /// The timeout.
+        /// The timeout that has passed, in ms.
         ms: u64,
     },
     /// The reply can't be parsed.
@@ -69,9 +70,9 @@ pub enum RpcError {
     /// The reply has a status other than `Ok`.
     #[error("refused with {status:?}: {message}")]
     Status {
-        /// The status.
+        /// The status in the reply's header.
         status: Status,
-        /// Pause before a retry, or 0 if the peer named none.
+        /// The pause before a retry in ms, or 0 if the peer named none.
         retry_after_ms: u32,
         /// The peer's error text.
         message: String,
@@ -83,9 +84,9 @@ pub enum RpcError {
     NoLeader {
         /// The addresses that were tried.
         addresses: String,
-        /// The timeout.
+        /// The timeout that has passed, in ms.
         ms: u64,
-        /// The last error.
+        /// The error of the last attempt.
         last: String,
     },
 }

@@ -6,29 +6,31 @@ use ebb_dataplane_protocol::{BLOCK_BYTES, Header, Opcode, Status, crc32c};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Bytes that one read asks for. So a small frame costs one system call, not three, and many frames
-/// that arrive together also cost one. Larger payloads are read directly into their buffer.
+/// Size of a client connection's read buffer, in bytes. With the buffer, a small frame costs one
+/// system call instead of three, and so do many frames that arrive together. Larger payloads are
+/// read directly into their own buffer.
 pub(crate) const READ_AHEAD_BYTES: usize = 64 << 10;
-/// Like [`READ_AHEAD_BYTES`], but smaller, because a server's port has many connections.
+/// Size of the read buffer of a server's connection, in bytes. Smaller than [`READ_AHEAD_BYTES`],
+/// because a server has many connections.
 pub(crate) const REQUESTS_READ_AHEAD_BYTES: usize = 16 << 10;
 
-/// Limit of the body of a request that is sent with a token. The largest such request returns 8,192
-/// open leases.
+/// Maximum length in bytes of a request's body from a client with a token. The largest valid
+/// request returns 8,192 open leases.
 const USERS_BODY_BYTES_MAX: u32 = 192 << 10;
 /// A connection with a token is closed if the transfer of one request or reply takes this long
 /// (R122).
 pub(crate) const USER_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Bytes of a payload that are read at a time if checksums are needed. This many still fit into the
-/// CPU core's cache.
+/// Maximum number of payload bytes that are read at a time when checksums are needed. This many
+/// bytes are still in the CPU's cache when they are checksummed.
 const SUMMED_AT_ONCE: usize = 128 << 10;
 
 /// A frame: header, body, payload.
 #[derive(Clone, Debug)]
 pub struct Frame {
-    /// The header. Its lengths and checksum match body and payload.
+    /// The frame's header, whose lengths and checksum match `body` and `payload`.
     pub header: Header,
-    /// The small part of the message.
+    /// The encoded request or reply, without file data.
     pub body: Bytes,
     /// File data.
     pub payload: Bytes,
@@ -75,8 +77,8 @@ impl Frame {
         Self::read_rest(from, Header::decode(&head, body_bytes_max)?).await.map(Some)
     }
 
-    /// Reads a frame of a caller without the cluster key. It has a small body and no payload, and
-    /// must be complete soon after its header.
+    /// Reads a frame from a caller with a token, under stricter limits: the frame must have a small
+    /// body and no payload, and must be complete soon after its header.
     pub(crate) async fn read_of_user(
         from: &mut (impl AsyncRead + Unpin),
     ) -> Result<Option<Self>, ReadError> {

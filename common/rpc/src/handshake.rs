@@ -19,9 +19,9 @@ use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// Bytes that one side may send in a handshake, TLS included.
+/// Maximum number of bytes that one side may send during a handshake, including TLS.
 pub const HANDSHAKE_BYTES_MAX: usize = 8192;
-/// Limit of the body of `Hello` and of its reply.
+/// Maximum length in bytes of the body of `Hello`, and of the reply's body.
 const BODY_BYTES_MAX: u32 = 4096;
 /// The reason that a server gives for refusing a token whose secret doesn't match its claims.
 pub(crate) const INVALID_TOKEN: &str =
@@ -29,12 +29,12 @@ pub(crate) const INVALID_TOKEN: &str =
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// The caller's part of the handshake.
+/// How a caller identifies and authenticates itself in the handshake.
 #[derive(Clone, Debug)]
 pub struct Identity {
     /// The secret with which the caller authenticates.
     pub credential: Credential,
-    /// The wanted cluster. Zero means any cluster with this key.
+    /// The cluster that the caller expects. Zero means any cluster with this key.
     pub cluster: ClusterId,
     /// The caller's role.
     pub role: Role,
@@ -42,18 +42,20 @@ pub struct Identity {
     pub session: SessionId,
     /// The caller's node id, if it is a data node.
     pub node: NodeId,
-    /// Number of the connection within the session. The server closes the connection when a newer
-    /// one has the same lane.
+    /// The index of this connection among the session's parallel connections. The server closes the
+    /// connection when a newer connection has the same index.
     pub lane: u32,
-    /// Sent by a core to a core of another node.
+    /// Identifies the calling and the called core. Set only when a core calls a core of another
+    /// node.
     pub peer: Option<PeerHello>,
     /// The connection is for file data, and continues without TLS if the node agrees (R112).
     pub offers_clear: bool,
 }
 
 impl Identity {
-    /// An identity without session, node or lane, for any cluster with this key. Its connections
-    /// stay encrypted. Without the cluster key its role is that of a client.
+    /// Builds an identity without session, node or lane, for any cluster with this key. Connections
+    /// with this identity stay encrypted. A credential other than the cluster key always gets the
+    /// role `Client`.
     pub fn new(credential: impl Into<Credential>, role: Role) -> Self {
         let credential = credential.into();
         let role = if matches!(credential, Credential::Key(_)) { role } else { Role::Client };
@@ -70,7 +72,8 @@ impl Identity {
     }
 }
 
-/// The ends of a connection with these addresses, as this thread sees them.
+/// Describes a connection by its two addresses, and by the kernel and network namespace of the
+/// calling thread.
 pub fn ends(caller: SocketAddr, server: SocketAddr) -> Ends {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok();
     let namespace = std::fs::read_link("/proc/thread-self/ns/net").ok();
@@ -78,7 +81,7 @@ pub fn ends(caller: SocketAddr, server: SocketAddr) -> Ends {
     Ends::new(caller, server, network)
 }
 
-/// Why a handshake failed. "It" is the other side.
+/// Why a handshake failed. In the error texts, "it" means the other side.
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
     /// The other side has another cluster key.
@@ -96,7 +99,7 @@ pub enum HandshakeError {
          that `ebb --version` says wire {WIRE_VERSION} there, too"
     )]
     NoAnswer,
-    /// The other side ended the connection later.
+    /// The other side closed the connection in the middle of the handshake.
     #[error("it closed the connection")]
     Closed,
     /// The first bytes are not TLS.
@@ -127,9 +130,9 @@ impl From<TlsError> for HandshakeError {
 #[derive(Debug)]
 struct Exchange {
     tls: Tls,
-    /// Bytes received so far.
+    /// Number of bytes received in this handshake so far.
     received: usize,
-    /// The other side's frame so far.
+    /// The decrypted bytes of the other side's handshake frame that have arrived so far.
     frame: Vec<u8>,
     output: Vec<u8>,
 }
@@ -191,7 +194,8 @@ impl ClientHandshake {
         Ok(Self { exchange, identity: identity.clone(), ends, has_said_hello: false })
     }
 
-    /// Takes the bytes to send. After an error they tell the server why the handshake failed.
+    /// Takes the bytes that must be sent to the server next. After an error, these bytes tell the
+    /// server why the handshake failed.
     pub fn output(&mut self) -> Vec<u8> {
         self.exchange.tls.take_records(&mut self.exchange.output);
         std::mem::take(&mut self.exchange.output)
@@ -203,7 +207,8 @@ impl ClientHandshake {
         match (self.exchange.received, bytes.first()) {
             (0, None) => return Err(HandshakeError::NoAnswer),
             (_, None) => return Err(HandshakeError::Closed),
-            // 21 is an alert, which `decrypt` reports.
+            // The first byte must begin a TLS handshake record or an alert record (21). `decrypt`
+            // reports an alert.
             (0, Some(first)) if ![21, TLS_HANDSHAKE].contains(first) => {
                 return Err(HandshakeError::NotTls);
             }
@@ -266,15 +271,15 @@ impl Port {
         }
     }
 
-    /// Also accepts callers with a token. The server must then authorize each of their requests
-    /// (R116).
+    /// Makes the port also accept callers with a token. The server must then authorize each request
+    /// of those callers (R116).
     #[must_use]
     pub fn with_tokens(self) -> Self {
         Self { takes_tokens: true, ..self }
     }
 
-    /// Also accepts callers with a pass. The server must then disconnect sessions that have ended
-    /// (R118).
+    /// Makes the port also accept callers with the secret of a user's session. The server must then
+    /// disconnect sessions that have ended (R118).
     #[must_use]
     pub fn with_passes(self) -> Self {
         Self { takes_passes: true, ..self }
@@ -300,8 +305,8 @@ pub struct ServerHandshake {
 }
 
 impl ServerHandshake {
-    /// Takes the bytes to send. After an error they tell an ebb program why it was refused. Other
-    /// programs get nothing.
+    /// Takes the bytes that must be sent to the caller next. After an error, these bytes tell an
+    /// ebb program why it was refused. Other programs get no bytes.
     pub fn output(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.exchange.output)
     }
@@ -350,7 +355,8 @@ impl ServerHandshake {
         Ok(Some(hello))
     }
 
-    /// Programs before wire version 27 begin with a frame. They get a refusal that they can read.
+    /// Handles a caller that doesn't begin with TLS. Versions of ebb before wire version 27 begin
+    /// with a plain frame, and get a refusal that they can read.
     fn receive_without_tls(&mut self, bytes: &[u8]) -> Result<(), HandshakeError> {
         let seen = &mut self.without_tls;
         seen.extend(bytes.iter().take(HEADER_BYTES - seen.len()));
@@ -367,10 +373,11 @@ impl ServerHandshake {
         Err(HandshakeError::Version(theirs))
     }
 
-    /// Refuses the hello. The connection is to be closed after the output.
+    /// Queues a refusal of the caller's hello. The server must send [`Self::output`], and then
+    /// close the connection.
     pub fn refuse(&mut self, why: &str) {
         let header = self.hello.reply(Status::Forbidden).with_body(why.as_bytes());
-        // If that fails, the caller only sees the connection close.
+        // If the refusal can't be encrypted, the caller only sees the connection close.
         let _ = self.exchange.send(&header.encode(), why.as_bytes());
     }
 
@@ -393,8 +400,9 @@ fn version_refusal(theirs: u8, request_id: u64) -> ([u8; HEADER_BYTES], String) 
     (header.with_body(text.as_bytes()).encode_as(theirs), text)
 }
 
-/// The server's wire version, if the text is that of [`version_refusal`]. Such a refusal is in the
-/// caller's version, so only its text has the server's. Later versions must keep its first words.
+/// Extracts the server's wire version from the text that [`version_refusal`] makes. The header of
+/// such a refusal has the caller's version, so only the text names the server's version. Later
+/// versions must keep the text's first words.
 fn version_in(refusal: &str) -> Option<u8> {
     refusal.strip_prefix("it speaks wire version ")?.split_once(',')?.0.parse().ok()
 }

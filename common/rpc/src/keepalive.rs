@@ -23,7 +23,8 @@ const EVERY: Duration = Duration::from_millis(250);
 pub(crate) struct Keepalives<'w> {
     received: Arc<AtomicU64>,
     writer: &'w FrameWriter,
-    /// The time of the last keepalive, or of the first incomplete frame.
+    /// When the last keepalive was sent or, before the first keepalive, when a frame was first seen
+    /// incomplete.
     since: Option<Instant>,
 }
 
@@ -32,7 +33,8 @@ impl<'w> Keepalives<'w> {
         Self { received: Arc::clone(&read.received), writer, since: None }
     }
 
-    /// Runs the read of one frame. Sends keepalives while bytes arrive that don't complete it.
+    /// Runs the read of one frame, and sends keepalives as long as bytes arrive without completing
+    /// the frame.
     pub(crate) async fn during<T>(&mut self, read: impl Future<Output = T>) -> T {
         let mut read = pin!(read);
         poll_fn(|cx| {

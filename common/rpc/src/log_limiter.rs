@@ -17,7 +17,8 @@ struct LimiterState {
 }
 
 impl LogLimiter {
-    /// Whether a line may be written now. Returns the number of lines omitted since the last one.
+    /// Decides whether a line may be logged now. If so, returns the number of lines that were
+    /// omitted since the last logged line.
     pub fn due(&self) -> Option<u64> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if state.last.is_some_and(|last| last.elapsed() < PAUSE) {

@@ -22,29 +22,29 @@ use tokio::sync::{Mutex, Notify};
 
 /// Timeout of a connect with its handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout of one attempt. A listing may take long.
+/// Timeout of one attempt of a call. It is long because a directory listing may take long.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a connect if there are other addresses to try.
 const CONNECT_ONE_OF_TIMEOUT: Duration = Duration::from_secs(1);
-/// While calls wait for a server, the server gets a ping at this interval. Without a reply in time
-/// the connection is closed. If there are other servers to try, the timeout is shorter than a data
-/// node's lease.
+/// Interval between pings to a metadata server while calls wait for that server. A ping without a
+/// timely reply closes the connection. If there are other servers to try, the ping's timeout is
+/// shorter than a data node's lease.
 const PING_EVERY: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 const PING_ONE_OF_TIMEOUT: Duration = Duration::from_secs(1);
-/// An idle connection sends a ping only once in this many intervals. That is enough to learn of new
-/// voters before the old ones are gone.
+/// An idle connection sends a ping only once in this many ping intervals. That is often enough to
+/// learn the addresses of new voters before the old voters are gone.
 const IDLE_TURNS: u32 = 10;
-/// Limit of remembered addresses (I9).
+/// Maximum number of metadata server addresses that a client remembers (I9).
 const KNOWN_MAX: usize = 64;
-/// Number of leader hints that are followed without a pause.
+/// Maximum number of redirects to another leader that a call follows without a pause.
 const HINTS_MAX: u32 = 2;
 /// First pause between attempts. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-/// A client of one group of voters, which the identity's lane selects. Clones are cheap, and share
-/// the connection.
+/// A client that finds and calls the leader of one metadata shard's Raft group. The identity's
+/// `lane` selects the shard. Clones are cheap, and share the connection.
 #[derive(Clone)]
 pub struct LeaderClient {
     inner: Arc<Inner>,
@@ -64,7 +64,8 @@ struct Current {
     connection: Option<Connection>,
     /// The leader's address, from a follower's reply.
     hint: Option<String>,
-    /// The credential of the last connection. Its token is used while its file can't be read.
+    /// The credential of the last connection. Kept so that its token can be used while the token
+    /// file is unreadable.
     credential: Option<Credential>,
 }
 
@@ -73,13 +74,13 @@ struct Current {
 #[derive(Default)]
 struct UnusableServers {
     addresses: BTreeSet<String>,
-    /// One of these servers that speaks another wire version, with that version.
+    /// The address and wire version of a failed server that speaks another wire version, if any.
     other_version: Option<(String, u8)>,
 }
 
 impl UnusableServers {
-    /// Notes a failed attempt. Returns the call's error if all `known` servers have failed, and one
-    /// of them has another wire version.
+    /// Records a failed attempt. Returns the error with which the call should fail, if all `known`
+    /// servers have failed and one of them has another wire version.
     fn add(&mut self, error: &RpcError, known: &[String]) -> Option<RpcError> {
         match error {
             RpcError::WireVersion { address, theirs } => {
@@ -102,7 +103,7 @@ struct Known {
     addresses: Vec<String>,
     /// The present voters, from the last ping.
     voters: Vec<String>,
-    /// The log index of the newest membership change that `voters` reflects.
+    /// The Raft log index of the newest membership change that `voters` reflects.
     membership: u64,
     /// Index of the address to try next.
     next: usize,
@@ -113,16 +114,17 @@ impl Inner {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes the log index of the last membership change, from a reply. A newer index triggers a
-    /// ping, which fetches the voters.
+    /// Records the Raft log index of the last membership change that a reply reported. A newer
+    /// index than the known index triggers a ping, which fetches the voters' addresses.
     fn heard_of(&self, membership: u64) {
         if membership > self.known().membership {
             self.changed.notify_one();
         }
     }
 
-    /// Takes the voters from the reply to a ping. They come first, then the addresses known before.
-    /// An older list than the known one is ignored.
+    /// Updates the known addresses from the reply to a ping: the voters in the reply come first,
+    /// then the addresses known before. Ignores a reply with an older membership than the known
+    /// membership.
     fn learn(&self, there: &Frame) {
         let text = String::from_utf8_lossy(&there.body);
         let voters: Vec<String> =
@@ -178,15 +180,16 @@ impl LeaderClient {
         current.connection.as_ref().map(|c| c.address().to_owned())
     }
 
-    /// Returns the leader's reply. Tries for at most `timeout`. A wrong key fails at once. So
-    /// does another wire version, unless a server of this version can be reached.
+    /// Sends a request to the leader, with retries for at most `timeout`, and returns the reply. A
+    /// wrong cluster key fails at once. So does another wire version, unless a server of this
+    /// version can be reached.
     #[boxed]
     pub async fn call(&self, request: &Request, timeout: Duration) -> Result<Response, RpcError> {
         self.call_in_doubt(request, timeout).await.map(|(response, _)| response)
     }
 
-    /// Like [`Self::call`]. Also returns whether an earlier attempt may have been carried out: it
-    /// was sent, and there was no refusal.
+    /// Sends a request like [`Self::call`]. Also returns whether an earlier attempt may have taken
+    /// effect, because that attempt was sent and not refused.
     pub async fn call_in_doubt(
         &self,
         request: &Request,
@@ -206,7 +209,8 @@ impl LeaderClient {
             if let Some(other_version) = unusable.add(&error, &self.known_addresses()) {
                 return Err(other_version);
             }
-            // The token may have expired, and its file may have a renewed one.
+            // The token may have expired. Retry once, because the token file may have a renewed
+            // token.
             if error.status() == Some(Status::Forbidden)
                 && let Credential::Token { file: Some(_), .. } = self.inner.identity.credential
                 && !std::mem::replace(&mut has_renewed, true)
@@ -219,7 +223,8 @@ impl LeaderClient {
             {
                 return Err(error);
             }
-            // A hint is followed at once, but only [`HINTS_MAX`] times, because it may be wrong.
+            // A redirect to another leader is followed without a pause, but only [`HINTS_MAX`]
+            // times in a row, because the redirect may be wrong.
             if let RpcError::Status { status, message, .. } = &error
                 && is_redirect(*status)
                 && !message.is_empty()
@@ -242,7 +247,7 @@ impl LeaderClient {
         }
     }
 
-    /// Drops the connection if its token is no longer the one in the file.
+    /// Drops the connection if the token file now has another token than the connection used.
     async fn drop_old_token(&self) {
         let mut current = self.inner.current.lock().await;
         if current.credential.as_ref().is_none_or(|last| last.token() != last.renewed().token()) {
@@ -259,7 +264,8 @@ impl LeaderClient {
         let connection = self.connection(deadline).await?;
         let left = deadline.left().max(BACKOFF_MIN);
         let timeout = match request {
-            // A second flush would only run beside the first, whose report would be lost.
+            // These calls get the whole remaining time in one attempt. A retry would start a second
+            // flush beside the first, and the first flush's report would be lost.
             Request::Admin(
                 AdminCall::Flush { .. } | AdminCall::Store { .. } | AdminCall::Clear { .. },
             ) => left,
@@ -278,7 +284,7 @@ impl LeaderClient {
                 current.connection = None;
                 current.hint = (!message.is_empty()).then(|| message.clone());
                 if message.is_empty() {
-                    // Without a hint, the addresses of the voters are requested again.
+                    // The server doesn't know the leader, so fetch the voters' addresses again.
                     self.inner.changed.notify_one();
                 }
             }
@@ -327,10 +333,10 @@ impl LeaderClient {
     }
 }
 
-/// Connects to another known server, whose connection then asks for the new voters. This is needed
-/// if the server that reported a change has gone. Otherwise an idle client would learn of the
-/// change only at its next call, when perhaps no known server is left. Boxed, because a
-/// connection's [`watch`] starts that of the next one.
+/// Connects to another known metadata server, so that the new connection fetches the current
+/// voters. This is needed when the server that reported a membership change has gone. Otherwise an
+/// idle client would learn of the change only at its next call, when perhaps no known server is
+/// left. The future is boxed because it is recursive with [`watch`].
 fn ask_another(inner: &Weak<Inner>) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
     Box::pin(async {
         // The pause prevents a busy loop if every connection breaks at once.
@@ -356,7 +362,8 @@ async fn watch(inner: Weak<Inner>, connection: WeakConnection, changed: Arc<Noti
         let changed_now = tokio::time::timeout(PING_EVERY, changed.notified()).await.is_ok();
         let Some(connection) = connection.upgrade().filter(|c| !c.is_closed()) else {
             if changed_now {
-                // Another connection may handle the change, if there is one.
+                // This connection is closed, so pass the notification of the membership change on
+                // to the next connection.
                 changed.notify_one();
                 ask_another(&inner).await;
             }

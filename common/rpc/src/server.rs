@@ -28,13 +28,13 @@ use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
-/// Limit of connections (I9). If all of them are authenticated, a further connection is closed at
-/// once.
+/// Maximum number of connections to the port (I9). If that many are authenticated, a further
+/// connection is closed at once.
 const CONNECTIONS_MAX: usize = 5120;
-/// Limit of clients' connections. The remainder is reserved for servers, operators' commands and
-/// handshakes.
+/// Maximum number of connections from clients. The rest of [`CONNECTIONS_MAX`] is reserved for
+/// servers, operators' commands and handshakes.
 const CLIENTS_MAX: usize = 4096;
-/// Limit of running requests per connection.
+/// Maximum number of requests in progress per connection.
 const REQUESTS_PER_CONNECTION_MAX: usize = 256;
 /// Timeout of the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,9 +44,10 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Peer {
     /// The client's hello, whose proof the handshake has verified.
     pub hello: Arc<Hello>,
-    /// The claims of its token, and their [`Claims::principal`]; `None`: it has the cluster key.
+    /// The claims of the client's token, and their [`Claims::principal`]. `None`: the client has
+    /// the cluster key.
     pub token: Option<Arc<(Claims, u128)>>,
-    /// Its address.
+    /// The client's IP address and port.
     pub address: SocketAddr,
     /// Number of the connection, unique in this process.
     pub connection: u64,
@@ -71,7 +72,7 @@ pub struct Counters {
 /// The tasks of unauthenticated connections, by connection number. So the oldest comes first.
 type Unauthenticated = Mutex<BTreeMap<u64, AbortHandle>>;
 
-/// Handles requests.
+/// The server's logic behind a port: answers requests, and says whether tokens are valid.
 pub trait Handler: Send + Sync + 'static {
     /// Handles one request. The reply's header must be `request.header.reply(status)`.
     fn handle(&self, peer: Peer, frame: Frame) -> impl Future<Output = Frame> + Send;
@@ -120,7 +121,8 @@ pub async fn serve<H: Handler>(
             let Some((_, oldest)) = oldest else { continue };
             oldest.abort();
         }
-        // A slot is free, or will be at once, because the aborted task only has to end.
+        // This wait is short: a connection slot is free, or will be as soon as the aborted task has
+        // ended.
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
         connection += 1;
         let (port, handler, counters) = (port.clone(), Arc::clone(&handler), Arc::clone(&counters));
@@ -142,7 +144,8 @@ pub async fn serve<H: Handler>(
                 () = serving.connection(stream, address, connection, &port) => {}
             }
         };
-        // Under the lock, so that the task is in the table before its handshake can end.
+        // The task is spawned under the lock, so that it is in the table of unauthenticated
+        // connections before it can finish its handshake and remove itself.
         let mut table = unauthenticated.lock().unwrap_or_else(PoisonError::into_inner);
         table.insert(connection, tokio::spawn(serving).abort_handle());
     }
@@ -189,14 +192,15 @@ impl<H: Handler> Serving<H> {
                 let principal = claims.principal();
                 Some(Arc::new((claims, principal)))
             }
-            // The handshake has already refused passes and malformed claims.
+            // Can't happen: the handshake has already refused malformed claims, and session
+            // secrets, which only data nodes accept.
             Proof::Token(..) | Proof::Pass(..) => return,
         };
         let mut user = None;
         let is_valid = token.as_deref().is_none_or(|(claims, _)| self.handler.is_valid(claims));
         if let Some((claims, _)) = token.as_deref() {
-            // All invalid tokens share one user's quota. At the connection limit they are closed
-            // first, like unauthenticated peers.
+            // All connections with invalid tokens together get the quota of one user. At the
+            // connection limit they are closed first, like unauthenticated peers.
             user = match is_valid {
                 true => {
                     let used = CLIENTS_MAX - self.clients.available_permits();
@@ -235,7 +239,8 @@ impl<H: Handler> Serving<H> {
     async fn requests(&self, socket: Socket, peer: &Peer, user: Option<crate::users::User>) {
         let address = peer.address;
         let (mut read, write) = socket.split(REQUESTS_READ_AHEAD_BYTES);
-        // Handlers that still run when the connection ends don't keep it open.
+        // Cancelling `ended` on return closes the connection, even if handlers of its requests are
+        // still running.
         let ended = CancellationToken::new();
         let _end = ended.clone().drop_guard();
         let writer = Arc::new(FrameWriter::new(write, ended.clone()));
@@ -273,7 +278,8 @@ impl<H: Handler> Serving<H> {
             let mut work = Box::pin(async move {
                 let _permit = permit;
                 let reply = handler.handle(peer, frame).await;
-                // If the connection is gone, the caller repeats its request on another one.
+                // If the connection is gone, the reply is dropped. The client repeats its request
+                // on a new connection.
                 let Some(writer) = writer.upgrade() else { return };
                 let sent = writer.send([reply], false);
                 match room {
@@ -289,13 +295,15 @@ impl<H: Handler> Serving<H> {
                 Some(part) => part.work(|| work.as_mut().poll(cx)),
                 None => work.as_mut().poll(cx),
             });
-            // A request that needs no waiting gets its reply here. The others continue as tasks,
-            // which are never cancelled, so that each log entry is completed.
+            // Polls the handler once, so that a request that needn't wait is answered without a
+            // task. Other requests continue as tasks. These are never cancelled, so that work on a
+            // log entry is always completed.
             if (&mut handling).now_or_never().is_none() {
                 tokio::spawn(handling);
             }
         }
-        // The peer may have closed only its sending side. Running requests still get replies.
+        // Waits for the running requests to send their replies, because the peer may have closed
+        // only its sending side.
         let all = REQUESTS_PER_CONNECTION_MAX as u32;
         drop(ended.run_until_cancelled(permits.acquire_many(all)).await);
     }

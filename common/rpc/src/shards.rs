@@ -16,7 +16,8 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// Limit of the redirects of one request. A mutation is sent to each shard only once.
+/// Maximum number of redirects between metadata shards that one request follows. A mutation is also
+/// sent to each shard only once.
 const HOPS_MAX: usize = 64;
 
 /// A client of the metadata plane. Clones are cheap, and share the connections.
@@ -61,14 +62,15 @@ impl MetaClient {
         self.others.count.store(count.max(1), Ordering::Relaxed);
     }
 
-    /// Must be called when there may be a new cluster at the same addresses.
+    /// Makes the client accept the next list of voters in each shard, even from a lower log index.
+    /// Must be called when a new cluster may run at the same addresses.
     pub fn reset_membership(&self) {
         self.first.reset_membership();
         let clients = self.others.clients.lock().unwrap_or_else(PoisonError::into_inner);
         clients.values().for_each(LeaderClient::reset_membership);
     }
 
-    /// The client of one shard.
+    /// Returns the client for one metadata shard, and creates that client on first use.
     pub fn shard(&self, shard: u8) -> LeaderClient {
         if shard == 0 {
             return self.first.clone();
@@ -81,14 +83,14 @@ impl MetaClient {
         clients.entry(shard).or_insert_with(make).clone()
     }
 
-    /// Returns the leader's reply. Tries for at most `timeout`; a wrong key or wire version fails
-    /// at once.
+    /// Sends a request to the leader of the responsible metadata shard, with retries for at most
+    /// `timeout`, and returns the reply. A wrong key or wire version fails at once.
     pub async fn call(&self, request: &Request, timeout: Duration) -> Result<Response, RpcError> {
         self.call_in_doubt(request, timeout).await.map(|(response, _)| response)
     }
 
-    /// Like [`Self::call`]. Also returns whether an earlier attempt may have been carried out: it
-    /// was sent, and there was no refusal.
+    /// Sends a request like [`Self::call`]. Also returns whether an earlier attempt may have taken
+    /// effect, because that attempt was sent and not refused.
     ///
     /// A mutation can return `Elsewhere`. Then it was redirected from shard to shard, because its
     /// inode kept moving, until a redirect named a shard that it had already visited. No shard has
@@ -137,7 +139,8 @@ impl MetaClient {
             let (response, doubted) = self.shard(*shard).call_in_doubt(request, left).await?;
             doubt |= doubted;
             match elsewhere(&response) {
-                // This shard would return the same `Elsewhere` again.
+                // The redirect names a shard that has already refused this mutation, and would
+                // repeat its remembered `Elsewhere`. So the caller gets the error.
                 Some((next, _)) if is_mutation && path.contains(&next) => {
                     return Ok((response, false));
                 }

@@ -17,7 +17,7 @@ use tokio::io::{AsyncBufRead, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader,
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
-/// Limit of pieces in one system call, or in one batch of records.
+/// Maximum number of buffers in one vectored write, or in one batch that TLS encrypts.
 const SLICES_MAX: usize = 128;
 
 /// A socket after its handshake.
@@ -61,7 +61,7 @@ impl Socket {
         }
     }
 
-    /// Runs the server's side. Returns only after the caller has proved that it has the key. The
+    /// Runs the server's side of the handshake, and returns once the caller is authenticated. The
     /// connection stays encrypted.
     pub(crate) async fn accept(
         mut stream: TcpStream,
@@ -90,7 +90,8 @@ impl Socket {
         self.tls.is_some()
     }
 
-    /// The two halves. One system call reads up to `read_ahead_bytes`.
+    /// Splits the socket into its receiving and its sending half. `read_ahead_bytes` is the size of
+    /// the read buffer.
     pub(crate) fn split(self, read_ahead_bytes: usize) -> (ReadHalf, WriteHalf) {
         let (read, half) = self.stream.into_split();
         let tls = self.tls.map(|tls| Arc::new(Mutex::new(tls)));
@@ -106,11 +107,11 @@ pub(crate) fn lock(tls: &Mutex<Tls>) -> MutexGuard<'_, Tls> {
     tls.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The receiving half.
+/// The receiving half of a connection. It decrypts if the connection uses TLS.
 pub(crate) struct ReadHalf {
     read: BufReader<OwnedReadHalf>,
     tls: Option<Arc<Mutex<Tls>>>,
-    /// Counts the bytes that were read. It shows that a large frame is still arriving.
+    /// Number of bytes read so far. While the number grows, a large frame is still arriving.
     pub(crate) received: Arc<AtomicU64>,
 }
 
@@ -149,7 +150,7 @@ impl ReadHalf {
     }
 }
 
-/// The sending half.
+/// The sending half of a connection. It encrypts if the connection uses TLS.
 pub(crate) struct WriteHalf {
     half: OwnedWriteHalf,
     tls: Option<Arc<Mutex<Tls>>>,
@@ -163,8 +164,9 @@ impl WriteHalf {
         self.half.writable().await
     }
 
-    /// Writes what the socket accepts now. Returns whether that was everything. If not, a further
-    /// call must follow, also if no piece is left.
+    /// Writes as much of `pieces` as the socket accepts without blocking. Returns whether
+    /// everything was written. If not, the caller must call again even if `pieces` is empty,
+    /// because encrypted records may remain.
     pub(crate) fn try_write(&mut self, pieces: &mut VecDeque<Bytes>) -> io::Result<bool> {
         let Some(tls) = &self.tls else { return try_write(&self.half, pieces) };
         while try_write(&self.half, &mut self.records)? {

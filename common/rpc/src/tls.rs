@@ -20,8 +20,9 @@ use std::io::{BufRead, ErrorKind, IoSlice, Write};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-/// Bytes that a sender encrypts before it hands them to the socket. This many fit into the CPU's
-/// cache. It also limits the memory that a peer can tie up by not reading.
+/// Maximum number of bytes that a sender encrypts before it writes them to the socket. This many
+/// bytes fit into the CPU's cache. The limit also bounds the memory that a peer can tie up by not
+/// reading.
 pub const BATCH_BYTES: usize = 128 << 10;
 
 /// What precedes the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410, section 7).
@@ -30,7 +31,8 @@ const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x
 /// What precedes the 32 bytes of a public Ed25519 key (RFC 8410, section 4).
 const SPKI_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 
-/// Both ends are ebb, so one cipher suite and one key exchange are enough.
+/// Returns the cryptographic algorithms for TLS. Both ends are ebb, so one cipher suite and one key
+/// exchange are enough.
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         cipher_suites: vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256],
@@ -39,7 +41,7 @@ fn provider() -> Arc<CryptoProvider> {
     })
 }
 
-/// The servers' key and its public half.
+/// Derives the servers' private and public TLS key from the cluster key.
 pub(crate) fn server_key(key: &ClusterKey) -> (Arc<dyn SigningKey>, CertificateDer<'static>) {
     let pkcs8 = [PKCS8_PREFIX, &key.server_seed()].concat();
     let private = ring::sign::any_eddsa_type(&pkcs8.into()).expect("any 32 bytes are a key");
@@ -47,7 +49,7 @@ pub(crate) fn server_key(key: &ClusterKey) -> (Arc<dyn SigningKey>, CertificateD
     (private, public.into())
 }
 
-/// The servers' public key. Each token contains it.
+/// Derives the servers' public TLS key from the cluster key. Each token contains this public key.
 pub fn public_key(key: &ClusterKey) -> [u8; 32] {
     *server_key(key).1.last_chunk().expect("it ends with the key")
 }
@@ -68,7 +70,7 @@ pub fn server_config(key: &ClusterKey) -> Arc<ServerConfig> {
     Arc::new(config)
 }
 
-/// Accepts one public key.
+/// A TLS verifier that accepts only a server with one given public key.
 #[derive(Debug)]
 struct Pinned {
     public: CertificateDer<'static>,
@@ -85,7 +87,7 @@ impl ServerCertVerifier for Pinned {
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         if **public != *self.public {
-            // The server gets the alert `access_denied`.
+            // With this error, rustls sends the alert `access_denied` to the server.
             return Err(CertificateError::ApplicationVerificationFailure.into());
         }
         Ok(ServerCertVerified::assertion())
@@ -160,19 +162,20 @@ pub struct Tls(Box<Connection>);
 
 impl Tls {
     fn new(mut connection: Connection) -> Self {
-        // `encrypt` takes all records out at once.
+        // No buffer limit is needed, because `encrypt` takes all records out at once.
         connection.set_buffer_limit(None);
         Self(Box::new(connection))
     }
 
-    /// The end of a caller, who accepts only servers with this public key.
+    /// Creates the client end of a TLS connection, which accepts only a server with this public
+    /// key.
     pub(crate) fn caller(server: [u8; 32]) -> Result<Self, TlsError> {
         // rustls needs a server name. If that is an IP address, it is not sent to the server.
         let name = ServerName::from(Ipv4Addr::UNSPECIFIED);
         Ok(Self::new(ClientConnection::new(client_config(server)?, name)?.into()))
     }
 
-    /// The end of a server.
+    /// Creates the server end of a TLS connection.
     pub(crate) fn server(config: &Arc<ServerConfig>) -> Result<Self, TlsError> {
         Ok(Self::new(ServerConnection::new(Arc::clone(config))?.into()))
     }
@@ -181,7 +184,8 @@ impl Tls {
         self.0.is_handshaking()
     }
 
-    /// A secret that only the two ends of this connection have (RFC 9266).
+    /// Returns the TLS channel binding: a secret that only the two ends of this connection have
+    /// (RFC 9266).
     pub(crate) fn binding(&self) -> Result<[u8; 32], TlsError> {
         Ok(self.0.export_keying_material([0; 32], b"EXPORTER-Channel-Binding", None)?)
     }
@@ -201,14 +205,14 @@ impl Tls {
         if self.0.writer().write_vectored(plain)? != bytes {
             return Err(Error::EncryptError.into());
         }
-        // A record of 16 KiB grows by 22 bytes.
+        // Reserves space for TLS's overhead, which is 22 bytes per record of 16 KiB.
         records.reserve(bytes + bytes / 512 + 64);
         self.take_records(records);
         Ok(())
     }
 
-    /// Decrypts from the front of `records`, until they are used up or `plain` is full. Keeps at
-    /// most one record, or a part of it, for the next call.
+    /// Decrypts from the front of `records` into `plain`, until `records` is empty or `plain` is
+    /// full. Buffers at most one TLS record for the next call.
     pub fn decrypt(
         &mut self,
         records: &mut &[u8],

@@ -7,10 +7,11 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Limit of a user's requests in progress, until their replies are sent. Each 4 KiB of a body count
-/// as one more request.
+/// Maximum number of one user's requests in progress, until their replies are sent. Each 4 KiB of a
+/// request's body count as one more request.
 const REQUESTS_PER_USER_MAX: usize = 16_384;
-/// After this many microseconds of work for one user, the user yields to all other tasks.
+/// A user's time slice, in microseconds. After this much work for one user, that user's next
+/// request first yields to all other tasks.
 const SLICE_US: u64 = 2_000;
 
 /// One user's share of a port. Requests hold a reference too, because they can outlast their
@@ -22,8 +23,8 @@ pub(crate) struct UserShare {
     pause: tokio::sync::Mutex<()>,
 }
 
-/// Each connection of a user holds a clone. So the outer reference count is the number of the
-/// user's connections.
+/// A connection's reference to its user's share of the port. Each connection holds one clone, so
+/// the outer reference count is the number of the user's connections.
 pub(crate) type User = Arc<Arc<UserShare>>;
 
 /// Weak references to a user's connections, and to the user's share.
@@ -72,7 +73,7 @@ impl UserShare {
         Arc::clone(&self.room).acquire_many_owned(1 + (body_bytes >> 12) as u32).await.ok()
     }
 
-    /// Does a step of a request, and counts its time.
+    /// Runs one poll of a request's handler, and charges the elapsed time to the user's time slice.
     pub(crate) fn work<T>(&self, step: impl FnOnce() -> T) -> T {
         let (begun, done) = (Instant::now(), step());
         self.worked_us.fetch_add(begun.elapsed().as_micros() as u64, Relaxed);

@@ -19,12 +19,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Mutex as Lock, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 
-/// Largest frame that may be queued.
+/// Maximum size in bytes of a frame that may be queued to share a system call with other frames.
 const SMALL_BYTES_MAX: usize = 16 << 10;
-/// Limit of queued bytes. Further callers wait for the socket.
+/// Maximum number of bytes in a connection's send queue. If the queue is full, further callers wait
+/// for the socket.
 const SEND_QUEUE_BYTES_MAX: usize = 256 << 10;
 
-/// Sends frames. When it is dropped, this direction of the connection is closed.
+/// Sends frames on a connection. Dropping the writer closes the connection's sending direction.
 pub(crate) struct FrameWriter {
     shared: Arc<Shared>,
 }
@@ -41,7 +42,7 @@ struct Shared {
 struct SendQueue {
     pieces: VecDeque<Bytes>,
     bytes: usize,
-    /// A caller or a task is writing the queue.
+    /// Whether a caller or a task is responsible for writing the queued frames to the socket.
     has_writer: bool,
 }
 
@@ -75,8 +76,8 @@ impl Shared {
         std::mem::take(&mut queue.pieces)
     }
 
-    /// Like [`Self::take`], for the caller that writes the queue. `None`: the queue is empty, and
-    /// the caller stops being its writer.
+    /// Takes the queued buffers, for the caller that writes them to the socket. If the queue is
+    /// empty, returns `None` and relieves the caller of that duty.
     fn take_or_resign(&self) -> Option<VecDeque<Bytes>> {
         let mut queue = self.queue();
         queue.has_writer = !queue.pieces.is_empty();
@@ -127,7 +128,8 @@ impl Shared {
     }
 }
 
-/// Held by the caller that must write the queue. If that caller is cancelled, a task takes over.
+/// A guard for the caller that must write the send queue to the socket. If that caller is
+/// cancelled, dropping the guard spawns a task that takes over.
 struct QueueWriter(Option<Arc<Shared>>);
 
 impl QueueWriter {
@@ -149,8 +151,8 @@ impl QueueWriter {
 
 impl Drop for QueueWriter {
     fn drop(&mut self) {
-        // The caller was cancelled, but other callers rely on the queue being written. If there is
-        // no runtime, they have all ended.
+        // The caller was cancelled, but other callers rely on the queue being written, so a task
+        // takes over. Without a runtime, those callers have ended too.
         if let Some(shared) = self.0.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
@@ -165,8 +167,9 @@ impl FrameWriter {
         Self { shared: Arc::new(Shared { half, queue: Mutex::default(), ended }) }
     }
 
-    /// Sends frames together. After an error the connection has ended. `crowded`: other callers
-    /// probably send at the same time.
+    /// Sends frames together, in order. `crowded` says that other callers probably send at the same
+    /// time, so that small frames are queued to share a system call. After an error the connection
+    /// has ended.
     pub(crate) async fn send<const N: usize>(
         &self,
         frames: [Frame; N],
@@ -192,7 +195,7 @@ impl FrameWriter {
             }
         }
         let mut half = shared.lock().await?;
-        // Queued frames go first.
+        // Frames that are already queued are written first, to keep the order.
         let mut all = shared.take();
         all.append(&mut pieces);
         if half.try_write(&mut all).map_err(|e| shared.failed(e))? {

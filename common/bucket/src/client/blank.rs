@@ -10,24 +10,27 @@ use aws_smithy_runtime_api::client::interceptors::{
     context::BeforeTransmitInterceptorContextMut, dyn_dispatch_hint,
 };
 
-/// From a private plane of Unicode, so real names hardly ever have it.
+/// The character that is put before a key of only white space, so that the SDK accepts the key. It
+/// is from a private plane of Unicode, so real names hardly ever have it.
 const MARK: char = '\u{10EBB0}';
-/// The mark in a path.
+/// [`MARK`] as it appears in a request's percent-encoded path.
 const MARK_IN_PATH: &str = "%F4%8E%AE%B0";
 
-/// The key in the form for the SDK.
+/// Escapes a key that the SDK would treat as missing, by putting [`MARK`] before its last
+/// component.
 pub(super) fn mark(key: String) -> String {
-    // A name that already looks marked gets another mark, so that removing one restores the name.
+    // A name that already looks escaped gets a second marker character, so that removing one marker
+    // restores the name.
     let (before, name) = key.split_at(key.rfind('/').map_or(0, |slash| slash + 1));
     if key.trim().is_empty() || is_marked(name) { format!("{before}{MARK}{name}") } else { key }
 }
 
-/// Whether the last part of a key is marks and then only white space.
+/// Whether a key's last component consists of [`MARK`] characters followed only by white space.
 fn is_marked(name: &str) -> bool {
     name.starts_with(MARK) && name.trim_start_matches(MARK).trim().is_empty()
 }
 
-/// The URI of a request without the mark. `None`: it has none.
+/// Removes the [`MARK`] character from a request's URI. `None`: the URI has no such escape.
 fn unmark(uri: &str) -> Option<String> {
     let path = uri.split('?').next()?;
     let at = path.rfind('/')? + 1;
@@ -35,7 +38,7 @@ fn unmark(uri: &str) -> Option<String> {
     is_marked(&crate::client::decode(&path[at..], true)).then(|| format!("{}{after}", &uri[..at]))
 }
 
-/// Removes the mark from a request's path.
+/// An SDK interceptor that removes [`MARK`] from a request's path before the request is signed.
 #[derive(Debug)]
 pub(super) struct BlankKeys;
 

@@ -26,10 +26,10 @@ use crate::{
     types::ObjectInfo,
 };
 
-/// Most bytes that a body hands to its connection at once.
+/// Maximum number of bytes that an upload's body hands to its HTTP connection at once.
 const FRAME_BYTES: usize = 1 << 20;
 
-/// The bytes of an upload, in pieces, so that they need not be copied into one buffer.
+/// The bytes of an upload, as a list of buffers, so that they needn't be copied into one buffer.
 #[derive(Debug, Clone, Default)]
 pub struct UploadBody {
     pieces: Vec<Bytes>,
@@ -48,7 +48,8 @@ impl UploadBody {
         Checksums::of(&self.pieces)
     }
 
-    /// The body for the SDK. Each frame that the connection takes counts as a step of progress.
+    /// Converts the upload's bytes into a stream for the SDK. Each buffer that the connection takes
+    /// increments the progress counter `steps`.
     pub(super) fn into_stream(self, steps: StepCounter) -> ByteStream {
         let left = self.len();
         let mut pieces = VecDeque::from(self.pieces);
@@ -86,7 +87,7 @@ impl<const N: usize> From<&'static [u8; N]> for UploadBody {
     }
 }
 
-/// Pieces as an HTTP body of known length.
+/// A list of buffers as an HTTP body of known length.
 struct Pieces {
     pieces: VecDeque<Bytes>,
     left: u64,
@@ -129,7 +130,8 @@ pub struct GetBody {
     pub(super) idle: Duration,
     pub(super) compared: Comparison,
     pub(super) doubt: Option<u32>,
-    /// Held until the body is read or dropped: open bodies count as requests in flight.
+    /// The permit for one S3 request in flight. It is held until the body is read or dropped,
+    /// because an open body still occupies a connection.
     pub(super) _permit: OwnedSemaphorePermit,
 }
 
@@ -140,12 +142,14 @@ impl std::fmt::Debug for GetBody {
 }
 
 impl GetBody {
-    /// The object of this body; `size` is that of the whole object.
+    /// Returns the etag, size and metadata of the object. The size is that of the whole object, not
+    /// of the range.
     pub fn info(&self) -> &ObjectInfo {
         &self.info
     }
 
-    /// The range of this body: the requested one, clipped to the object.
+    /// Returns the byte range that this body covers: the requested range, clipped to the object's
+    /// size.
     pub fn range(&self) -> Range<u64> {
         self.range.clone()
     }
@@ -163,13 +167,13 @@ impl GetBody {
         }
     }
 
-    /// Valid after the last piece. `Some` if the bytes do not match recorded checksums that may
-    /// belong to other bytes. The number is a fingerprint of the received bytes.
+    /// Returns a fingerprint of the received bytes if they don't match recorded checksums that may
+    /// be from an earlier version of the object. Valid only after the last piece was read.
     pub(super) fn doubt(&self) -> Option<u32> {
         self.doubt
     }
 
-    /// The next piece; `None` only after the whole range was received.
+    /// Returns the next piece of the body. Returns `None` only after the whole range was received.
     pub async fn next(&mut self) -> Result<Option<Bytes>, S3Error> {
         let fail = |kind, key: &str, text: String| S3Error::new(kind, Operation::Get, key, text);
         loop {
@@ -221,7 +225,8 @@ impl GetBody {
             self.next().await?;
             return Ok(first);
         }
-        // The length is the server's claim: the buffer grows with the received bytes.
+        // The length is only the server's claim, so at most 16 MiB are allocated in advance. The
+        // buffer then grows with the received bytes.
         let mut all = BytesMut::with_capacity(self.expected().min(16 << 20) as usize);
         all.extend_from_slice(&first);
         while let Some(piece) = self.next().await? {

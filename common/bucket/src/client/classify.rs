@@ -14,7 +14,7 @@ use crate::{
     operation::Operation,
 };
 
-/// The longest error text that is kept.
+/// Maximum length of an S3 error's text in bytes. A longer text is truncated.
 const MESSAGE_BYTES_MAX: usize = 400;
 
 pub(super) fn classify<E>(op: Operation, key: &str, error: SdkError<E, HttpResponse>) -> S3Error
@@ -24,7 +24,7 @@ where
     let (kind, mut message) = match &error {
         SdkError::ServiceError(reply) => {
             let status = reply.raw().status().as_u16();
-            // MinIO has the code in a header, too.
+            // MinIO also sends the error code in a header, which helps if the reply has no body.
             let in_header = reply.raw().headers().get("x-minio-error-code");
             let code = reply.err().code().or(in_header).unwrap_or_default();
             let text = reply.err().message().unwrap_or_default();
@@ -33,7 +33,8 @@ where
             (of_reply(op, status, code), message)
         }
         SdkError::ResponseError(reply) => {
-            // The reply cannot be parsed, mostly because it was cut off. A 4xx is still a refusal.
+            // The reply can't be parsed, mostly because it was cut off. A 4xx status still proves
+            // that S3 refused the request.
             let status = reply.raw().status().as_u16();
             let kind = match status {
                 400..=499 => of_reply(op, status, ""),
@@ -59,7 +60,8 @@ where
         }
         _ => (unknown(op, ErrorKind::Server), causes(&error)),
     };
-    // S3 was never asked. The SDK's text is a dump of all its providers.
+    // No credentials were found, so no request was sent. The SDK's text is a dump of all its
+    // providers, and is replaced by a short message.
     if kind == ErrorKind::Credentials && message.contains("found in chain") {
         message = match std::env::var("AWS_PROFILE") {
             Ok(profile) => format!("no credentials found, also not in the profile '{profile}'"),
@@ -83,8 +85,8 @@ pub(super) fn silent(op: Operation, key: &str) -> S3Error {
     S3Error::new(unknown(op, ErrorKind::Timeout), op, key, "no reply in time")
 }
 
-/// Whether a HEAD was refused without a reason: its reply has no body. Expired credentials and a
-/// missing right then look the same.
+/// Whether S3 refused a HEAD without giving a reason, because the reply to a HEAD has no body.
+/// Expired credentials and a missing permission then look the same.
 pub(super) fn lacks_reason(error: &S3Error) -> bool {
     let words = error.message.split(';').next().unwrap_or_default().split_whitespace().count();
     matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid) && words == 2
@@ -99,13 +101,15 @@ fn causes(error: &(dyn Error + 'static)) -> String {
     if texts.is_empty() { error.to_string() } else { texts.join(": ") }
 }
 
-/// The outcome is unknown: `Ambiguous` for a mutation, `otherwise` for a read.
+/// Returns the error kind for a request whose outcome is unknown: `Ambiguous` for a mutation, and
+/// `otherwise` for a read.
 fn unknown(op: Operation, otherwise: ErrorKind) -> ErrorKind {
     if op.is_mutation() { ErrorKind::Ambiguous } else { otherwise }
 }
 
 fn of_reply(op: Operation, status: u16, code: &str) -> ErrorKind {
-    // The code comes first: Complete and Copy may return an error with status 200.
+    // S3's error code takes precedence over the HTTP status, because CompleteMultipartUpload and
+    // CopyObject may return an error with status 200.
     match code {
         "PreconditionFailed" => return ErrorKind::PreconditionFailed,
         "ConditionalRequestConflict" | "OperationAborted" => return ErrorKind::Conflict,
@@ -129,8 +133,8 @@ fn of_reply(op: Operation, status: u16, code: &str) -> ErrorKind {
         "InvalidObjectState" => return ErrorKind::Archived,
         "NotImplemented" => return ErrorKind::Invalid,
         "KMS.ThrottlingException" | "RequestThrottled" => return ErrorKind::Throttled,
-        // The request was under way too long, or a clock is wrong. The reply's date corrects the
-        // next request's time.
+        // The request was under way too long, or a clock is wrong. A retry can succeed, because the
+        // reply's date corrects the time of the next signature.
         "RequestTimeTooSkewed" => return ErrorKind::Timeout,
         // The server timed out while it waited for the request's body, so it did nothing.
         "RequestTimeout" => return ErrorKind::Timeout,
@@ -158,8 +162,9 @@ fn of_connector(
     if never_connected(error) {
         return if is_about_tls(error) { ErrorKind::Tls } else { ErrorKind::Connect };
     }
-    // The SDK also reports errors from before the sending, such as missing credentials, as a
-    // dispatch failure. Such an error has no HTTP error in its chain.
+    // The SDK also reports errors from before a request is sent, such as missing credentials, as a
+    // dispatch failure. Only an HTTP error among the causes shows that the request may have been
+    // sent.
     let sent = find::<hyper_util::client::legacy::Error>(error).is_some()
         || find::<hyper::Error>(error).is_some();
     if !sent && is_about_credentials(&DisplayErrorContext(error).to_string()) {
@@ -177,8 +182,9 @@ fn never_connected(error: &(dyn Error + 'static)) -> bool {
     find::<hyper_util::client::legacy::Error>(error).is_some_and(|e| e.is_connect())
 }
 
-/// rustls reports a refused certificate, and bytes that are no TLS, as invalid data. The connector
-/// wraps that in a second I/O error.
+/// Whether a connection failed because of TLS. rustls reports a refused certificate, and bytes that
+/// are not TLS, as an I/O error of kind `InvalidData`. The connector wraps that error in a second
+/// I/O error.
 fn is_about_tls(error: &(dyn Error + 'static)) -> bool {
     let outer = find::<io::Error>(error);
     let inner = std::iter::successors(outer, |e| e.get_ref()?.downcast_ref::<io::Error>());

@@ -40,18 +40,19 @@ const REGION_DEFAULT: &str = "us-east-1";
 pub(super) struct Connectors {
     pub(super) region: Region,
     pub(super) http: SharedHttpClient,
-    /// The S3 server, unless it is AWS's usual one.
+    /// The URL of the S3 server. `None`: AWS's default endpoint.
     pub(super) endpoint: Option<String>,
     /// The connector for the S3 server.
     pub(super) s3_http: SharedHttpClient,
 }
 
-/// An environment variable that is set and not empty.
+/// Returns the value of an environment variable, unless it is unset or empty.
 pub(super) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// The profile files as they are now. The SDK reports those that can't be parsed.
+/// Reads the current AWS profile files. Files that can't be parsed give an empty result here, and
+/// the SDK reports the error.
 pub(super) async fn profiles() -> ProfileSet {
     let (files, variables, paths) = Default::default();
     aws_config::profile::load(&files, &variables, &paths, None).await.unwrap_or_default()
@@ -89,7 +90,7 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
         _ => None,
     };
     let s3_http = s3_http.unwrap_or_else(|| http.clone());
-    // `Bucket::send` limits the time of each request.
+    // The SDK gets only a connect timeout, because `Bucket::send` limits the time of each request.
     let timeouts = TimeoutConfig::builder().connect_timeout(config.timeouts.connect()).build();
     let mut sdk = aws_sdk_s3::config::Builder::from(&shared)
         .http_client(s3_http.clone())
@@ -125,12 +126,12 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
     Client::from_conf(sdk.build())
 }
 
-/// Refuses requests that must not be sent.
+/// An SDK interceptor that refuses S3 requests that must not be sent.
 #[derive(Debug)]
 struct Gate {
     /// If set, every request that would change the bucket is refused (R105).
     read_only: bool,
-    /// If set, all requests are refused for this reason.
+    /// If set, the client's TLS settings are unusable, and all requests are refused with this text.
     unusable: Option<String>,
 }
 
@@ -164,7 +165,8 @@ async fn trusted() -> Result<(TlsContext, Vec<CertificateDer<'static>>), String>
     };
     let bad = |why: &dyn std::fmt::Display| format!("TLS: {setting} names {path}: {why}");
     let pem = tokio::fs::read(&path).await.map_err(|e| bad(&e))?;
-    // The connector panics at a certificate that it can't parse.
+    // Parses and checks the certificates here, because the SDK's connector panics on a certificate
+    // that it can't parse.
     let bundle: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
     let bundle = bundle.map_err(|e| bad(&e))?;
     for certificate in &bundle {
@@ -177,7 +179,7 @@ async fn trusted() -> Result<(TlsContext, Vec<CertificateDer<'static>>), String>
     Ok((TlsContext::builder().with_trust_store(store).build().map_err(|e| bad(&e))?, bundle))
 }
 
-/// A connector. Without `tls` it is for plain http.
+/// Builds an HTTP client for the SDK. With `tls` it speaks HTTPS, and otherwise only plain HTTP.
 fn http_client(tls: Option<TlsContext>) -> SharedHttpClient {
     Builder::new().build_with_connector_fn(move |settings, components| {
         let mut builder = Connector::builder();

@@ -43,7 +43,7 @@ impl Counts {
         } += 1;
     }
 
-    /// Records how an attempt ended.
+    /// Records the duration of an S3 request's attempt, and whether the attempt failed.
     pub(super) fn ended(&self, took: Duration, error: Option<&S3Error>) {
         use ErrorKind::{Conflict, NotFound, PreconditionFailed};
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -31,31 +31,33 @@ use aws_smithy_runtime_api::client::interceptors::context::{
 use super::connect::{Connectors, variable};
 use super::web_identity::WebIdentity;
 
-/// Minimum time between two loads, unless a file has changed.
+/// Minimum time between two loads of credentials, unless a profile file has changed.
 const LOAD_EVERY: Duration = Duration::from_secs(1);
-/// Minimum time between two loads after `AccessDenied`. That may mean a revoked session, but each
-/// forbidden object gives the same error.
+/// Minimum time between two loads of credentials after `AccessDenied`. That error may mean that the
+/// credentials were revoked, but every forbidden object causes it too.
 const LOAD_AFTER_DENIAL: Duration = Duration::from_secs(60);
-/// Time limit of one load.
+/// Timeout for loading credentials from the providers.
 const CREDENTIALS_LOAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// Credentials are renewed at most this long before they expire.
 const RENEW_BEFORE: Duration = Duration::from_secs(300);
-/// A placeholder for the access key if there is none. Requests with it are sent without a
-/// signature.
+/// A placeholder access key for a process without credentials. Requests with this key are sent
+/// unsigned.
 const ANONYMOUS: &str = "EBB-ANONYMOUS";
 
-/// Provides credentials to the SDK, and renews them. As an interceptor it also sees S3's refusals.
+/// Provides credentials to the SDK, and renews them. The provider is also an SDK interceptor, so
+/// that it sees when S3 refuses the credentials.
 #[derive(Clone, Debug)]
 pub(super) struct RenewingProvider(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     connectors: Connectors,
-    /// Without credentials, requests are sent unsigned: the bucket may be public.
+    /// Whether to send requests unsigned if no credentials are found, because the bucket may be
+    /// public.
     may_be_anonymous: bool,
     files: Vec<PathBuf>,
     state: Mutex<CredentialsState>,
-    /// Held during a load.
+    /// Held while credentials are loaded, so that only one request loads them.
     loading: tokio::sync::Mutex<()>,
 }
 
@@ -66,12 +68,12 @@ type Versions = Vec<Option<(u64, u64, i64, i64)>>;
 struct CredentialsState {
     credentials: Option<Credentials>,
     renew_at: Option<SystemTime>,
-    /// The files as they were before the last load.
+    /// The inode, size and ctime of each profile file just before credentials were last loaded.
     versions: Versions,
     loaded: Option<Instant>,
-    /// S3 has refused a request since the last load.
+    /// Whether S3 has refused a request since credentials were last loaded.
     is_refused: bool,
-    /// Why the last load failed, if it left no usable credentials.
+    /// Why the last load of credentials failed, if no usable credentials remain.
     failure: Option<String>,
 }
 
@@ -82,8 +84,9 @@ impl CredentialsState {
         self.credentials.clone().filter(|c| is_live(c) && self.versions == *versions)
     }
 
-    /// The outcome of a load that has only just ended. Without this, each waiting request would ask
-    /// a provider that fails, or that gives expired credentials, one after the other.
+    /// Returns the result of the last load of credentials, if that load has only just ended.
+    /// Otherwise all waiting requests would, one after the other, ask a provider that fails or
+    /// gives expired credentials.
     fn just_loaded(&self, versions: &Versions) -> Option<provider::Result> {
         self.loaded.filter(|at| at.elapsed() < LOAD_EVERY && self.versions == *versions)?;
         match &self.failure {
@@ -132,7 +135,8 @@ impl RenewingProvider {
     async fn current(&self) -> provider::Result {
         let _loading = match self.known(&self.versions()) {
             (Some(credentials), false) => return Ok(credentials),
-            // One request waits for the load. The others go on with the last credentials.
+            // Only one request waits for new credentials. The other requests continue with the
+            // previous credentials.
             (Some(credentials), true) => match self.0.loading.try_lock() {
                 Ok(loading) => loading,
                 Err(_) => return Ok(credentials),
@@ -154,7 +158,8 @@ impl RenewingProvider {
         (state.is_refused, state.failure) = (false, None);
         let credentials = match (loaded, state.usable(&state.versions)) {
             (Ok(credentials), _) => credentials,
-            // The load may have failed only because a tool is writing the file right now.
+            // Keeps the previous credentials: the load may have failed only because a tool is
+            // writing the profile file right now.
             (Err(error), Some(last)) => {
                 if last.access_key_id() != ANONYMOUS {
                     let error = DisplayErrorContext(&error);
@@ -177,7 +182,7 @@ impl RenewingProvider {
         Ok(credentials)
     }
 
-    /// Asks the providers, in the SDK's order.
+    /// Loads credentials from the first provider that has any, in the SDK's order of providers.
     async fn load(&self) -> provider::Result {
         let connectors = &self.0.connectors;
         if let Some(identity) = WebIdentity::find().await {
@@ -227,8 +232,8 @@ impl Intercept for RenewingProvider {
         _: &RuntimeComponents,
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
-        // Servers differ in their codes for an expired key. A HEAD has no code, but a GET follows
-        // it.
+        // Any 400, 401 or 403 may mean expired credentials, because servers differ in their error
+        // codes for that. A refused HEAD has no code, but the client follows it with a GET.
         let reply = context.response();
         if matches!(reply.status().as_u16(), 400 | 401 | 403) {
             let said = String::from_utf8_lossy(reply.body().bytes().unwrap_or_default());
@@ -247,7 +252,8 @@ impl Intercept for RenewingProvider {
     }
 }
 
-/// Whether no provider is set up. A sandbox may have an instance metadata service that refuses.
+/// Whether the error means that no source of credentials is configured. A refusal by the instance
+/// metadata service counts too, because a sandbox may have such a service.
 fn has_none(error: &CredentialsError) -> bool {
     let mut causes = std::iter::successors(error.source(), |e| (*e).source());
     matches!(error, CredentialsError::CredentialsNotLoaded(_))

@@ -20,10 +20,12 @@ use aws_smithy_runtime_api::client::interceptors::{
 use bytes::{Bytes, BytesMut};
 use hyper::body::{Body, Frame};
 
-/// The longest reply that is read; the largest normal one (a page of parts) has about 300 KiB.
+/// Maximum length of an XML reply that is read, in bytes. The largest normal reply, a page of
+/// parts, has about 300 KiB.
 const REPLY_BYTES_MAX: usize = 4 << 20;
 
-/// Renames a reply's root to the name for the SDK, if it is one of the aliases.
+/// An SDK interceptor that renames the root element of an XML reply to the name that the SDK
+/// expects, if the element has one of the known aliases.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RootName {
     wanted: &'static str,
@@ -40,8 +42,8 @@ pub(super) const COMPLETE: RootName = RootName {
 };
 pub(super) const LIST_PARTS: RootName =
     RootName { wanted: "ListPartsResult", aliases: &["ListParts", "ListPartsResponse"] };
-/// These two rename nothing, and only limit the reply's length: a server that does not know the
-/// request may return the whole object.
+/// `TAGGING` and `ACL` rename nothing, and only limit the reply's length: a server that doesn't
+/// know these requests may return the whole object.
 pub(super) const TAGGING: RootName = RootName { wanted: "Tagging", aliases: &[] };
 pub(super) const ACL: RootName = RootName { wanted: "AccessControlPolicy", aliases: &[] };
 

@@ -24,7 +24,8 @@ const CLASS: &str = ":x-amz-storage-class";
 const SSE: &str = ":x-amz-server-side-encryption";
 const SSE_KEY: &str = ":x-amz-server-side-encryption-aws-kms-key-id";
 
-/// All metadata in a HEAD's reply except user metadata.
+/// Collects the headers of a HEAD's reply that a replacement of the object should keep, other than
+/// user metadata.
 pub(super) fn of_head(reply: &HeadObjectOutput) -> Metadata {
     let class = reply.storage_class().map(|c| c.as_str());
     let encryption = reply.server_side_encryption().map(|e| e.as_str());
@@ -57,7 +58,8 @@ pub(super) fn send(
     move |request| {
         for (name, value) in headers.clone() {
             let sent = match name.as_str() {
-                // The SDK may use this header to say how it sends the body.
+                // Appends to Content-Encoding instead of replacing it, because the SDK may use this
+                // header to say how it sends the body.
                 CONTENT_ENCODING => request.headers_mut().try_append(name, value).map(drop),
                 _ => request.headers_mut().try_insert(name, value).map(drop),
             };
@@ -68,7 +70,8 @@ pub(super) fn send(
     }
 }
 
-/// Like [`send`], for a copy. It omits the tags, because a copy keeps those of its source.
+/// Adds the headers in `metadata` to a copy request. Unlike [`send`], omits the tags, because a
+/// copy keeps the tags of its source.
 pub(super) fn send_with_copy(
     metadata: &Metadata,
 ) -> impl Fn(&mut HttpRequest) + Send + Sync + 'static + use<> {
@@ -78,10 +81,11 @@ pub(super) fn send_with_copy(
 }
 
 impl Bucket {
-    /// Returns the metadata for a retry after a refusal: without the headers that need extra
-    /// permissions or may be forbidden. `None` if there are no such headers. Nothing was stored
-    /// yet, and the file matters more than its tags. The object's KMS key limits who may read it,
-    /// so that header is dropped only if a configured encryption replaces it.
+    /// Returns the metadata for a retry after S3 refused an upload: the same, but without the
+    /// headers that need extra permissions or may be forbidden. `None` if there are no such
+    /// headers. Storing the file matters more than keeping its tags. But the object's KMS key
+    /// limits who may read the object, so that header is dropped only if a configured encryption
+    /// replaces it.
     pub(super) fn without_privileged_headers(
         &self,
         error: &S3Error,
@@ -115,19 +119,19 @@ impl Bucket {
         request.customize().interceptor(foreign_xml::TAGGING).send().await
     }
 
-    /// The metadata with the configured encryption and storage class. An object that replaces
-    /// another one keeps that one's class and KMS key. This comes after
-    /// `without_privileged_headers`, so a refusal never leads to an object that isn't encrypted as
-    /// configured.
+    /// Returns the metadata with the configured encryption and storage class added. An object that
+    /// replaces another keeps the old object's storage class and KMS key. This step follows
+    /// `without_privileged_headers`, so that a refusal never leads to an object without the
+    /// configured encryption.
     pub(super) fn as_configured(&self, key: &str, metadata: &Metadata) -> Metadata {
         let (config, mut metadata) = (self.config(), metadata.clone());
         if let Some(sse) = config.sse.as_ref().filter(|_| !metadata.contains_key(SSE_KEY)) {
             metadata.insert(SSE.to_owned(), sse.clone());
             metadata.extend(config.sse_kms_key_id.clone().map(|id| (SSE_KEY.to_owned(), id)));
         }
-        // Our own objects keep the default class: they are small or short-lived, and other classes
-        // bill a minimum size and time. Only the probe's objects get the class, to test at the
-        // start that the server knows it.
+        // Ebbtide's internal objects keep the default storage class: they are small or short-lived,
+        // and other classes bill a minimum size and time. Only the objects of the start-up probe
+        // get the configured class, to test that the server knows that class.
         let is_file = !key.starts_with(".ebb/") || key.starts_with(PROBE_PREFIX);
         if let Some(class) = config.storage_class.as_ref().filter(|_| is_file) {
             metadata.entry(CLASS.to_owned()).or_insert_with(|| class.clone());
@@ -135,8 +139,9 @@ impl Bucket {
         metadata
     }
 
-    /// The tags and access rights of an object, which HEAD does not return, as headers for another
-    /// object. Empty if the server does not support them or does not return them.
+    /// Fetches an object's tags and ACL, which HEAD doesn't return, as headers for the object's
+    /// replacement. The result is empty if the server doesn't support or doesn't return tags and
+    /// ACLs.
     #[boxed]
     pub async fn tags_and_grants(&self, key: &str) -> Result<Metadata, S3Error> {
         let op = Operation::Get;
@@ -172,13 +177,15 @@ impl Bucket {
 fn if_supported<T>(reply: Result<T, S3Error>) -> Result<Option<T>, S3Error> {
     match reply {
         Ok(reply) => Ok(Some(reply)),
-        // Some servers answer 500 to what they don't know.
+        // A 5xx counts as "not supported", because some servers answer 500 to requests that they
+        // don't know.
         Err(e) if e.is_transient() && e.kind != ErrorKind::Server => Err(e),
         Err(_) => Ok(None),
     }
 }
 
-/// The access rights as headers; empty if only the owner has any, which is the default.
+/// Converts an object's ACL to `x-amz-grant-*` headers. The result is empty for the default ACL, in
+/// which only the owner has rights.
 fn grant_headers(owner: Option<&str>, grants: &[Grant]) -> Metadata {
     let mut headers = Metadata::new();
     let mut others = false;

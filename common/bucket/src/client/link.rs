@@ -18,30 +18,32 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 use crate::error::S3Error;
 
-/// The window holds as many bytes as the link carries in this many seconds.
+/// Limits the upload bytes in flight to what the network link to S3 carries in this many seconds.
 const WINDOW_S: f64 = 40.0;
-/// The speed that is assumed at first, in bytes per second: the window then holds one part. The
-/// estimate never falls below [`SPEED_MIN`].
+/// The upload speed that is assumed before the first measurement, in bytes per second. At this
+/// speed one part may be in flight. The estimate never falls below [`SPEED_MIN`].
 const SPEED_INITIAL: f64 = 420_000.0;
 const SPEED_MIN: f64 = 50_000.0;
-/// An upload may take this many times as long as expected.
+/// An upload's timeout is extended by this multiple of the time that the bytes in flight should
+/// need at the estimated speed.
 const SLACK: f64 = 4.0;
-/// An upload counts as progress for this many times as long as expected.
+/// Uploads in flight count as making progress for this multiple of the time that they should need
+/// at the estimated speed.
 const SENDING_SLACK: f64 = 1.5;
-/// Smaller uploads don't wait for the window.
+/// Uploads of fewer bytes than this start at once, however many bytes are in flight.
 const TINY_BYTES: u64 = 64 << 10;
-/// Limit of the small PUTs that bypass the window. With more, a part's share of the link would fall
-/// below what [`SLACK`] allows.
+/// Maximum number of small PUTs that may exceed the limit of upload bytes in flight. With more of
+/// them, a part's share of the bandwidth would fall so low that the part times out ([`SLACK`]).
 const BYPASS_MAX: usize = 3;
-/// An upload is used to measure the speed only if it has this many bytes, or takes
-/// [`MEASURES_TIME`]. A shorter one would measure the latency.
+/// Minimum size in bytes of an upload that updates the speed estimate, unless the upload takes at
+/// least [`MEASURES_TIME`]. A smaller, quicker upload would measure the latency instead.
 const MEASURES_BYTES: u64 = 1 << 20;
 const MEASURES_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct Link {
     state: Mutex<LinkState>,
-    /// Uploads wait here, in order.
+    /// Keeps uploads in order while they wait for the bytes in flight to fall below the limit.
     queue: tokio::sync::Mutex<()>,
     freed: Notify,
     bypass: Semaphore,
@@ -77,8 +79,8 @@ impl LinkState {
     }
 }
 
-/// Counts the progress of uploads. Bytes that follow a failure don't count: they may be refused
-/// again.
+/// A counter that grows while uploads make progress. Bytes sent after a failed upload don't count,
+/// because S3 may refuse them again.
 #[derive(Clone, Debug, Default)]
 pub(super) struct StepCounter(Arc<(AtomicU64, AtomicBool)>);
 
@@ -89,14 +91,15 @@ impl StepCounter {
     }
 }
 
-/// One upload's reservation in the window. It is released when this is dropped.
+/// One upload's share of the limit on bytes in flight. Dropping the reservation frees the share.
 pub(super) struct Reservation<'a> {
     link: &'a Link,
     bytes: u64,
     /// The bytes in flight when the upload began, including its own.
     in_flight_at_start: u64,
     begun: Instant,
-    /// The permit of an upload that bypasses the window. Such an upload reserves no bytes.
+    /// The permit of a small PUT that may exceed the limit on bytes in flight. Such a PUT reserves
+    /// no bytes.
     bypass: Option<SemaphorePermit<'a>>,
 }
 
@@ -109,9 +112,9 @@ impl Link {
         self.steps.clone()
     }
 
-    /// Returns the counter of progress. Socket buffers and proxies accept many megabytes at once,
-    /// and then the sender sees nothing until the reply. So the time that the link needs for those
-    /// bytes counts as progress, too.
+    /// Returns a counter that grows while uploads make progress. Socket buffers and proxies accept
+    /// many megabytes at once, and then the sender sees nothing until the reply. So the counter
+    /// also grows during the time that those bytes should need on the network.
     pub(super) fn steps(&self) -> u64 {
         if self.state().is_sending(Instant::now()) {
             self.steps.step();
@@ -119,7 +122,8 @@ impl Link {
         self.steps.0.0.load(Ordering::Relaxed)
     }
 
-    /// Waits until the window has room for an upload.
+    /// Waits until an upload of `bytes` fits within the limit on bytes in flight, and reserves
+    /// those bytes.
     pub(super) async fn admit(&self, bytes: u64) -> Reservation<'_> {
         let _first = if bytes < TINY_BYTES { None } else { Some(self.queue.lock().await) };
         loop {
@@ -130,7 +134,8 @@ impl Link {
         }
     }
 
-    /// Waits until a small PUT fits into the window, or may bypass it.
+    /// Waits until a small PUT fits within the limit on bytes in flight, or gets one of the permits
+    /// to exceed that limit.
     pub(super) async fn admit_small(&self, bytes: u64) -> Reservation<'_> {
         tokio::select! {
             biased;
@@ -146,8 +151,8 @@ impl Link {
     fn try_admit(&self, bytes: u64) -> Option<Reservation<'_>> {
         let mut state = self.state();
         let in_flight_at_start = state.in_flight_bytes + bytes;
-        // An upload that is larger than the window is admitted when almost nothing else is in
-        // flight.
+        // An upload is also admitted when almost nothing else is in flight. Otherwise an upload
+        // that is larger than the limit would never start.
         let fits = bytes < TINY_BYTES
             || state.in_flight_bytes < MEASURES_BYTES
             || in_flight_at_start as f64 <= state.bytes_per_s * WINDOW_S;
@@ -163,14 +168,15 @@ impl Link {
 }
 
 impl Reservation<'_> {
-    /// How much longer than another request the upload may take.
+    /// Returns the time to add to this upload's request timeout, for the bytes that share the
+    /// network with it.
     pub(super) fn allowance(&self) -> Duration {
         Duration::from_secs_f64(
             SLACK * self.in_flight_at_start as f64 / self.link.state().bytes_per_s,
         )
     }
 
-    /// Records how the upload ended.
+    /// Records whether the upload succeeded, and updates the estimate of the upload speed.
     pub(super) fn end(self, error: Option<&S3Error>) {
         self.link.steps.0.1.store(error.is_some(), Ordering::Relaxed);
         self.link.steps.step();
@@ -183,7 +189,8 @@ impl Reservation<'_> {
         let mut state = self.link.state();
         let is_slow = took >= MEASURES_TIME;
         let speed = if arrived && (is_slow || self.bytes >= MEASURES_BYTES) {
-            // These bytes shared the link for all of the time.
+            // Counts the bytes that were in flight both at the start and at the end of this upload,
+            // because they shared the bandwidth all that time.
             self.in_flight_at_start.min(state.in_flight_bytes) as f64
                 / took.as_secs_f64().max(0.001)
         } else if is_slow {
@@ -191,7 +198,8 @@ impl Reservation<'_> {
         } else {
             return;
         };
-        // A tiny upload that was slow says little: S3 may have paused.
+        // A tiny upload can't lower the estimate below the initial speed. If it was slow, S3 may
+        // just have paused.
         let least = if self.bytes < TINY_BYTES { SPEED_INITIAL } else { SPEED_MIN };
         state.bytes_per_s = speed.max(least.min(state.bytes_per_s));
     }

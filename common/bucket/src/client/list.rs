@@ -18,11 +18,13 @@ use crate::{
     types::{Etag, ListPage, ListRequest, ListedObject},
 };
 
-/// A listing counts as endless after this many requests in one call.
+/// Maximum number of pages that one listing call requests. Beyond it, the call fails because the
+/// server's listing seems endless.
 pub(super) const PAGES_MAX: usize = 10_000;
 
 impl Bucket {
-    /// One page of keys in byte order. It is empty only if the listing has no more keys.
+    /// Lists one page of keys in byte order. The page is empty only if the listing has no more
+    /// keys.
     #[boxed]
     pub async fn list(&self, request: &ListRequest) -> Result<ListPage, S3Error> {
         let fail =
@@ -62,7 +64,8 @@ impl Bucket {
                     .set_start_after(start_after.clone())
                     .set_continuation_token(request.continuation.clone())
                     .set_max_keys(max_keys)
-                    // Keys may have characters that XML does not allow.
+                    // Asks for URL-encoded keys, because keys may have characters that XML doesn't
+                    // allow.
                     .encoding_type(EncodingType::Url)
                     .send()
             })

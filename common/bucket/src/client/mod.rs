@@ -70,15 +70,18 @@ use crate::{
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(50);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// A bucket and a prefix in it.
+/// The S3 client for one bucket and a key prefix in that bucket. Clones are cheap.
 #[derive(Clone)]
 pub struct Bucket {
     inner: Arc<Inner>,
-    /// The time with which this handle signs a PUT, a COPY or a DELETE: see [`Bucket::until`].
+    /// The earlier time with which this handle signs a PUT, a COPY or a DELETE, so that the request
+    /// expires sooner ([`Bucket::until`]). `None`: the current time.
     signed_at: Option<SystemTime>,
-    /// Failed requests of this handle are not counted as errors: see [`Bucket::probing`].
+    /// Whether this handle tests the server's features, so that its failed requests don't count as
+    /// errors ([`Bucket::probing`]).
     is_probing: bool,
-    /// The form that a probe tries, in place of the one in [`Shared`].
+    /// The form of `If-Match` (quoted or bare) that this handle tests, in place of the form in
+    /// [`Shared`].
     tried_form: Option<EtagForm>,
 }
 
@@ -87,27 +90,30 @@ struct Inner {
     config: BucketConfig,
     prefix: String,
     permits: Arc<Semaphore>,
-    /// A large PUT, and each change of a multipart upload, takes one of these permits before a
-    /// normal one.
+    /// Limits large requests to three quarters of all permits. A large PUT, and each change of a
+    /// multipart upload, takes one of these permits before a normal permit.
     large_permits: Semaphore,
     sums: sums::SumsCache,
     shared: Arc<Shared>,
-    /// A handle with separate permits, for reads by callers that already hold a permit.
+    /// A second handle with its own permits, for reads by callers that already hold a permit of
+    /// this handle and could otherwise deadlock.
     nested: Option<Bucket>,
 }
 
-/// What all requests of a process have found out about the server.
+/// What all handles of a bucket have learned about the S3 server: rate limit, speed, clock, request
+/// counts and etag form.
 #[derive(Default)]
 struct Shared {
     throttle: throttle::Throttle,
     link: link::Link,
     clock: short_lived::ServerClock,
     counts: counts::Counts,
-    /// The result of the first probe.
+    /// The form of `If-Match` (quoted or bare) that the first probe of the server found to work.
     etag_form: OnceLock<EtagForm>,
 }
 
-/// Limit of the requests in flight through `Inner::nested`.
+/// Maximum number of requests in flight for callers that already hold a request permit
+/// (`Inner::nested`).
 const NESTED_REQUESTS_MAX: usize = 8;
 
 impl std::fmt::Debug for Bucket {
@@ -117,8 +123,9 @@ impl std::fmt::Debug for Bucket {
 }
 
 impl Bucket {
-    /// Reads the environment and profile files for everything that `config` leaves open. Sends
-    /// nothing: a wrong endpoint or key shows only at the first call ([`Bucket::check`]).
+    /// Builds the S3 client, with settings from the environment and the AWS profile files where
+    /// `config` has none. Sends no request, so a wrong endpoint or key shows only at the first call
+    /// ([`Bucket::check`]).
     #[boxed]
     pub async fn connect(config: BucketConfig) -> Self {
         let shared = Arc::new(Shared::default());
@@ -144,7 +151,8 @@ impl Bucket {
         self.inner.shared.link.steps()
     }
 
-    /// Returns a handle for the probe, whose requests are meant to be refused.
+    /// Returns a handle for testing the server's features. It sends `If-Match` in the given form,
+    /// and its failed requests don't count as errors.
     pub(crate) fn probing(&self, form: EtagForm) -> Self {
         Self { is_probing: true, tried_form: Some(form), ..self.clone() }
     }
@@ -158,7 +166,7 @@ impl Bucket {
         let _ = self.inner.shared.etag_form.set(form);
     }
 
-    /// The value of `If-Match` for an etag.
+    /// Formats an etag for `If-Match`, with or without quotes as this server needs it.
     fn if_match(&self, etag: &Etag) -> String {
         match self.tried_form.or(self.etag_form()).unwrap_or(self.config().etag_form) {
             EtagForm::Bare => etag.as_str().to_owned(),
@@ -166,7 +174,7 @@ impl Bucket {
         }
     }
 
-    /// The requests that were sent so far.
+    /// Returns the counters of the S3 requests that were sent so far.
     pub fn requests(&self) -> S3Requests {
         self.inner.shared.counts.state().requests
     }
@@ -213,12 +221,14 @@ impl Bucket {
         &self.inner.config.bucket
     }
 
-    /// The full key in the form for the SDK.
+    /// Returns a key with the bucket's prefix added, and escaped for the SDK if it is only white
+    /// space.
     fn full_key(&self, op: Operation, key: &str) -> Result<String, S3Error> {
         self.server_key(op, key).map(blank::mark)
     }
 
-    /// The full key on the server.
+    /// Returns a key with the bucket's prefix added. Fails if the result is empty or too long for
+    /// S3.
     fn server_key(&self, op: Operation, key: &str) -> Result<String, S3Error> {
         let full = format!("{}{key}", self.inner.prefix);
         if full.is_empty() || full.len() > KEY_BYTES_MAX {
@@ -260,7 +270,8 @@ impl Bucket {
         self.inner.large_permits.acquire().await.ok()
     }
 
-    /// Sends a read with retries. Also returns the permit, because a GET keeps it.
+    /// Sends a read request with retries. Also returns the request's concurrency permit, because a
+    /// GET holds the permit until its body is read.
     async fn read<T, E, F>(
         &self,
         op: Operation,
@@ -275,7 +286,7 @@ impl Bucket {
         self.send(op, key, Duration::ZERO, call).await
     }
 
-    /// Sends a request with a body, when the link has room for it.
+    /// Sends a request with a body, once the limit on upload bytes in flight allows it.
     async fn upload<T, E, F>(
         &self,
         op: Operation,
@@ -300,8 +311,8 @@ impl Bucket {
         result.map(|(reply, _)| reply)
     }
 
-    /// Sends a request, with the retries that the head of this module describes. `longer` is added
-    /// to the timeout of each attempt.
+    /// Sends a request, with the retries that this module's documentation describes. `longer` is
+    /// added to the timeout of each attempt.
     async fn send<T, E, F>(
         &self,
         op: Operation,
@@ -315,7 +326,8 @@ impl Bucket {
     {
         let (config, throttle) = (&self.inner.config, &self.inner.shared.throttle);
         use Operation::{AbortMultipart, CompleteMultipart, CreateMultipart, UploadPartCopy};
-        // Requests with a body have already taken their large permit, before the link's window.
+        // PUT and UploadPart aren't listed here, because `upload` takes their permit for large
+        // requests before it reserves bandwidth.
         let _large = match op {
             CreateMultipart | UploadPartCopy | CompleteMultipart | AbortMultipart => {
                 self.large_permit().await
@@ -386,11 +398,12 @@ fn percent_encode(text: &str, plain: &str) -> String {
     encoded
 }
 
-/// A doubling pause. Half of it is random, so that many clients do not retry at the same time.
+/// Returns the pause before a retry, which doubles with each attempt. Half of the pause is random,
+/// so that many clients don't retry at the same time.
 fn retry_pause(attempt: u32) -> Duration {
     let full = RETRY_PAUSE_MIN.saturating_mul(1 << attempt.min(10)).min(RETRY_PAUSE_MAX);
     let mut random = [0u8; 1];
-    // If this fails, the pause only lacks its jitter.
+    // If no random bytes are available, the pause only lacks its jitter.
     let _ = getrandom::fill(&mut random);
     full / 2 + full.mul_f64(f64::from(random[0]) / 510.0)
 }

@@ -21,9 +21,10 @@ use crate::{
     types::{Condition, Etag, ListedPart, ListedUpload, Metadata, PART_NUMBER_MAX, Part, UploadId},
 };
 
-/// The slowest speed at which S3 may copy a part.
+/// The slowest speed at which S3 is expected to copy a part, in bytes per second. Determines the
+/// timeout of a part copy.
 const COPY_BYTES_PER_S: u64 = 4 << 20;
-/// The time that S3 may need for each part when it completes an upload.
+/// The time that is added to the timeout of CompleteMultipartUpload for each part.
 const COMPLETE_PER_PART: Duration = Duration::from_millis(100);
 
 impl Bucket {
@@ -178,7 +179,7 @@ impl Bucket {
         self.confirmed(op, key, made(op, key, reply.e_tag())?, expected).await
     }
 
-    /// Ends an upload. Success also if the upload does not exist any more.
+    /// Aborts a multipart upload. Also succeeds if the upload no longer exists.
     #[boxed]
     pub async fn abort_multipart(&self, key: &str, upload: &UploadId) -> Result<(), S3Error> {
         let op = Operation::AbortMultipart;
@@ -196,7 +197,7 @@ impl Bucket {
         }
     }
 
-    /// The parts of an upload so far, ascending.
+    /// Lists the parts that a multipart upload has so far, in ascending order.
     #[boxed]
     pub async fn list_parts(
         &self,
@@ -233,7 +234,8 @@ impl Bucket {
             if reply.is_truncated() != Some(true) {
                 return Ok(parts);
             }
-            // An empty page may name no next marker, or 0.
+            // The marker never goes back: an empty page may name no next marker, or 0, which would
+            // restart the listing.
             let next = reply.next_part_number_marker().and_then(|text| text.parse().ok());
             marker = marker.max(next).max(parts.last().map(|part| part.number));
         }
@@ -275,7 +277,8 @@ impl Bucket {
             if reply.is_truncated() != Some(true) {
                 return Ok(uploads);
             }
-            // An empty page may name no next marker.
+            // A truncated page may name no next marker. The listing then continues after the page's
+            // last upload.
             if let Some(key) = reply.next_key_marker().filter(|key| !key.is_empty()) {
                 key_marker = Some(decode(key, encoded));
                 id_marker = reply.next_upload_id_marker().map(str::to_owned);

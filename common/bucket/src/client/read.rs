@@ -19,13 +19,14 @@ use crate::{
     types::{Etag, ListRequest, Metadata, ObjectInfo},
 };
 
-/// How often bytes are read that do not match their checksums. This succeeds even if every third
-/// reply is damaged.
+/// Maximum number of attempts to read a range whose bytes don't match their checksums. This many
+/// succeed even if every third reply is damaged.
 const CORRUPT_ATTEMPTS: u32 = 8;
 
 impl Bucket {
-    /// GET, as a stream. `range` is clipped to the object; `None` is the whole object. With `etag`
-    /// the request carries If-Match, and a reply with another etag is `Integrity`.
+    /// Sends a GET, and returns the body as a stream. `range` is clipped to the object; `None`
+    /// reads the whole object. With `etag` the request carries If-Match, and a reply with another
+    /// etag fails with `Integrity`.
     ///
     /// A range that starts at or past the end is `Invalid` (S3's 416), so an empty object can only
     /// be read without a range.
@@ -43,7 +44,8 @@ impl Bucket {
             Some(r) if r.start >= r.end => {
                 return fail(ErrorKind::Invalid, format!("empty range {}..{}", r.start, r.end));
             }
-            // Servers parse these as signed numbers; no object is that long.
+            // The last offset is capped at `i64::MAX`, because servers parse offsets as signed
+            // numbers. No object is that long.
             Some(r) => Some(format!("bytes={}-{}", r.start, (r.end - 1).min(i64::MAX as u64))),
             None => None,
         };
@@ -55,7 +57,8 @@ impl Bucket {
                     .key(&full)
                     .set_if_match(etag.map(|etag| self.if_match(etag)))
                     .set_range(header.clone())
-                    // S3 has no checksums of ranges. The SDK compares those of whole objects.
+                    // Asks for S3's own checksum only for a whole object, which the SDK then
+                    // verifies. S3 has no checksums of ranges.
                     .set_checksum_mode(range.is_none().then_some(ChecksumMode::Enabled))
                     .send()
             })
@@ -142,10 +145,11 @@ impl Bucket {
         Ok(all.into())
     }
 
-    /// GET of a range. `take` gets the bytes in order, each piece with its place in the range; it
-    /// gets them again from the start if a body breaks or does not match its checksums. The range
-    /// is clipped to the object. Returns the number of bytes. Checks the units ([`UNIT_BYTES`])
-    /// that begin in the range, and the whole object if `size` is given and the range covers it.
+    /// Reads a range of an object, clipped to the object's size, and returns the number of bytes.
+    /// `take` gets the pieces in order, each with its offset in the range. If a body breaks or
+    /// doesn't match its checksums, `take` gets the pieces again from the start. Verifies each unit
+    /// ([`UNIT_BYTES`]) that begins in the range, and the whole object if `size` is given and the
+    /// range covers the object.
     pub async fn fetch(
         &self,
         key: &str,
@@ -155,7 +159,8 @@ impl Bucket {
         mut take: impl FnMut(usize, &[u8]),
     ) -> Result<u64, S3Error> {
         let length = range.end.saturating_sub(range.start);
-        // Reads to the end of a unit, so that the unit can be checked.
+        // Extends the request to the next multiple of 256 KiB, so that the last unit's checksum can
+        // be verified.
         let end = range.end.checked_next_multiple_of(UNIT_BYTES).unwrap_or(range.end);
         let asked = match length {
             0 => Some(range),
@@ -168,7 +173,8 @@ impl Bucket {
             let error =
                 match self.fetch_once(key, etag, size, asked.clone(), length, &mut take).await {
                     Ok((taken, None)) => return Ok(taken),
-                    // The same bytes twice: the recorded checksums belong to other bytes.
+                    // Two replies had the same bytes, so S3 really holds these bytes, and the
+                    // recorded checksums are from an earlier version of the object.
                     Ok((taken, found)) if found == doubt => return Ok(taken),
                     Ok((_, found)) => {
                         doubt = found;
@@ -180,7 +186,7 @@ impl Bucket {
             let most = match error.kind {
                 ErrorKind::Corrupt => CORRUPT_ATTEMPTS,
                 ErrorKind::Integrity | ErrorKind::Timeout => attempts,
-                // `get` has already retried these errors.
+                // No further attempt for other errors, because `get` has already retried them.
                 _ => return Err(error),
             };
             if attempt >= most {
@@ -192,7 +198,8 @@ impl Bucket {
         }
     }
 
-    /// Returns how many bytes `take` got, and the result of [`GetBody::doubt`].
+    /// Makes one attempt of [`Self::fetch`]. Returns how many bytes `take` got, and the bytes'
+    /// fingerprint if they don't match uncertain checksums ([`GetBody::doubt`]).
     async fn fetch_once(
         &self,
         key: &str,
@@ -244,7 +251,8 @@ impl Bucket {
             let text = "reply without etag or length";
             return Err(S3Error::new(ErrorKind::Integrity, op, key, text));
         };
-        // SeaweedFS answers for each folder, with the etag of an object of no parts.
+        // SeaweedFS answers a HEAD for every folder, even without a marker object. The etag then
+        // ends in `-0`, and the key counts as missing.
         if key.ends_with('/') && Etag::new(etag).as_str().trim_matches('"').ends_with("-0") {
             return Err(S3Error::new(ErrorKind::NotFound, op, key, "a folder without a marker"));
         }
@@ -254,22 +262,24 @@ impl Bucket {
         Ok(ObjectInfo { etag: Etag::new(etag), size, last_modified, metadata })
     }
 
-    /// Whether a listing shows that a key doesn't exist. S3 may answer a HEAD of such a key with
-    /// 403, if the right to list is limited to a prefix.
+    /// Whether a listing shows that a key doesn't exist. Needed because S3 may answer the HEAD of a
+    /// missing key with 403, if the permission to list is limited to a prefix.
     async fn is_unlisted(&self, key: &str) -> bool {
         let request = ListRequest { prefix: key.into(), max_keys: Some(1), ..Default::default() };
         let page = self.list(&request).await;
         page.is_ok_and(|page| page.objects.first().is_none_or(|first| first.key != key))
     }
 
-    /// The reason why a HEAD was refused: the reply to a GET of one byte has it.
+    /// Finds out why S3 refused a HEAD, whose reply has no body, by sending a GET of one byte.
     async fn reason_of(&self, refused: S3Error) -> S3Error {
         match self.get(&refused.key, None, Some(0..1)).await {
-            // 416: the object is empty, and could be read.
+            // Uses the GET's error, unless that is 416, which only means that the object is empty
+            // and readable.
             Err(e) if (e.is_lasting() || e.is_transient()) && !e.message.contains("HTTP 416") => {
                 S3Error { op: refused.op, ..e }
             }
-            // The cause is gone, for example because the credentials were renewed meanwhile.
+            // The GET wasn't refused, for example because the credentials were renewed meanwhile.
+            // So the HEAD's error counts as transient.
             _ => S3Error { kind: ErrorKind::Server, ..refused },
         }
     }
@@ -284,7 +294,8 @@ fn etag_may_be_md5(reply: &GetObjectOutput) -> bool {
         reply.checksum_sha1(),
         reply.checksum_sha256(),
     ];
-    // A checksum with a `-` is of parts, and the SDK does not compare it.
+    // A checksum that contains `-` is computed over the parts of a multipart object, and the SDK
+    // doesn't verify it.
     let compared = sums.iter().flatten().any(|sum| !sum.contains('-'));
     let by_kms = is_kms_encrypted(reply.server_side_encryption());
     let by_customer = reply.sse_customer_algorithm().is_some();
@@ -300,7 +311,7 @@ fn metadata(map: Option<&std::collections::HashMap<String, String>>) -> Metadata
         .unwrap_or_default()
 }
 
-/// `bytes 0-99/1234` as (range, size).
+/// Parses a Content-Range header such as `bytes 0-99/1234` into the range and the object's size.
 fn parse_content_range(text: &str) -> Option<(Range<u64>, u64)> {
     let (range, size) = text.trim().strip_prefix("bytes ")?.split_once('/')?;
     let (first, last) = range.split_once('-')?;
@@ -309,8 +320,8 @@ fn parse_content_range(text: &str) -> Option<(Range<u64>, u64)> {
     (first <= last && last < size).then_some((first..last + 1, size))
 }
 
-/// Decodes `encoding-type=url`. A `%` without a valid escape stays as it is, and so does a text
-/// that is not UTF-8 after decoding.
+/// Decodes a key from a listing with `encoding-type=url`, if `encoded` is true. A `%` without a
+/// valid escape is kept. If the result isn't UTF-8, the text is returned unchanged.
 pub fn decode(text: &str, encoded: bool) -> String {
     if !encoded || !text.contains(['%', '+']) {
         return text.to_owned();

@@ -1,4 +1,5 @@
-//! A connector for an S3 server whose own certificate is in the bundle.
+//! An HTTPS connector for an S3 server whose self-signed certificate is in the configured CA
+//! bundle.
 //!
 //! `openssl req -x509` and MinIO's `certgen` mark a self-signed certificate as that of an
 //! authority. Other S3 tools accept such a certificate from a server. rustls doesn't, and the SDK's
@@ -92,8 +93,9 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         match self.usual.verify_server_cert(certificate, chain, name, ocsp, now) {
-            // An expired certificate doesn't get here: rustls checks the dates first, and has other
-            // errors for them.
+            // Accepts a server certificate that is itself in the CA bundle. An expired certificate
+            // doesn't reach this branch: rustls checks the dates first, and reports them with other
+            // errors.
             Err(Error::InvalidCertificate(CertificateError::Other(_)))
                 if self.bundle.iter().any(|trusted| trusted[..] == certificate[..]) =>
             {

@@ -29,15 +29,18 @@ use super::Bucket;
 
 /// How long S3 accepts a signature.
 const SIGNATURE_LIFE: Duration = Duration::from_secs(15 * 60);
-/// How long S3 accepts the requests of [`Bucket::brief`].
+/// How long S3 accepts the requests of a handle from [`Bucket::short_lived`].
 pub const SHORT_LIVED_TTL: Duration = Duration::from_secs(15);
-/// A short-lived upload isn't begun if it expires sooner than this.
+/// Minimum remaining validity of an upload's signature. With less, the upload isn't started,
+/// because it might expire on its way.
 const UPLOAD_TIME_MIN: Duration = Duration::from_secs(25);
-/// An upload that expired longer ago than this is sent anyway: see [`Bucket::is_late`].
+/// An upload whose signature seems to have expired longer ago than this is sent anyway, because
+/// S3's clock may have been set back ([`Bucket::is_late`]).
 const LONG_EXPIRED: Duration = Duration::from_secs(60);
 
-/// The `Date` of the server's last reply, and when it was read. The time derived from these is
-/// never ahead of the server's clock, so a short-lived request expires early rather than late.
+/// An estimate of the S3 server's clock: the `Date` of the last reply, and when that reply was
+/// read. The estimate is never ahead of the server's clock, so a short-lived request expires early
+/// rather than late.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ServerClock(Arc<Mutex<Option<(SystemTime, Instant)>>>);
 
@@ -73,8 +76,8 @@ impl Intercept for ServerClock {
     }
 }
 
-/// The clock of one request. Only the signer sees the earlier time, because the cache of
-/// credentials needs the true time.
+/// A time source that backdates the signature of one request. Only the signer sees the earlier
+/// time, because the cache of credentials needs the true time.
 #[derive(Clone, Debug)]
 struct Backdated {
     to: SystemTime,
@@ -124,7 +127,8 @@ impl Bucket {
         Some(self.until(Some(self.server_time_s()? + SHORT_LIVED_TTL.as_secs())))
     }
 
-    /// Returns a handle whose requests have just expired, for the probe.
+    /// Returns a handle whose requests have just expired, to test that the server refuses expired
+    /// requests.
     pub(crate) fn expired(&self) -> Option<Self> {
         Some(self.until(Some(self.server_time_s()?.saturating_sub(2))))
     }

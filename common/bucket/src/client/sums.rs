@@ -28,19 +28,21 @@ use crate::{
     types::{Condition, Etag, Metadata},
 };
 
-/// The folder of these objects, below the prefix.
+/// The key prefix of the objects that hold the checksums of multipart objects.
 const SUMS: &str = ".ebb/sums/";
-/// Bytes of the object that one line covers.
+/// Number of a multipart object's bytes that one line of its checksum object covers: 16 MiB.
 pub const SUMMED_PART_BYTES: u64 = 64 * UNIT_BYTES;
-/// Lines of a section, the bytes of the object that they cover, and the bytes of their text.
+/// Maximum number of lines in one section of a checksum object. The next two constants are the data
+/// bytes that a section covers, and the section's own length.
 const SECTION_LINES: usize = 10_000;
 const SECTION_COVERS: u64 = SECTION_LINES as u64 * SUMMED_PART_BYTES;
 const SECTION_BYTES: u64 = 14 * UNIT_BYTES;
-/// Sections that are kept in memory, and their bytes at most.
+/// Maximum number of sections of checksum objects that are cached in memory. The next constant
+/// limits their total bytes.
 const OBJECTS_MAX: usize = 64;
 const BYTES_MAX: usize = 32 << 20;
 
-/// CRC-32Cs of the units of one section, where they are known.
+/// The CRC-32C of each 256 KiB in one section of a multipart object, where known.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Sums {
     first_unit: u64,
@@ -52,7 +54,7 @@ impl Sums {
         self.units.is_empty()
     }
 
-    /// The checksum of a unit, by its number in the object.
+    /// Returns the checksum of the 256 KiB unit with this index in the object, if known.
     pub(super) fn of_unit(&self, unit: u64) -> Option<u32> {
         *self.units.get(unit.checked_sub(self.first_unit)? as usize)?
     }
@@ -64,7 +66,7 @@ struct Entry {
     sums: Arc<OnceCell<Arc<Sums>>>,
 }
 
-/// The checksums in memory, newest first.
+/// The cached checksums of multipart objects, most recently used first.
 #[derive(Debug, Default)]
 pub(super) struct SumsCache(Mutex<VecDeque<Entry>>);
 
@@ -100,7 +102,8 @@ fn encode(etag: &Etag, size: u64, parts: &[Vec<u32>]) -> String {
     text
 }
 
-/// Parses the text of a section, if it is about this object.
+/// Parses one section of a checksum object. `None` if the text is invalid, or names another etag or
+/// size.
 fn decode(text: &str, etag: &Etag, size: u64, section: u64) -> Option<Sums> {
     let mut lines = text.trim_end_matches(' ').lines();
     (lines.next()? == format!("1 {etag} {size}")).then_some(())?;
@@ -121,8 +124,8 @@ fn decode(text: &str, etag: &Etag, size: u64, section: u64) -> Option<Sums> {
 }
 
 impl Bucket {
-    /// Writes the checksums of an object: one list for each [`SUMMED_PART_BYTES`], empty if
-    /// unknown.
+    /// Stores the checksums of a multipart object in its companion object. `parts` has one list for
+    /// each [`SUMMED_PART_BYTES`], which is empty if those checksums are unknown.
     pub async fn put_sums(
         &self,
         key: &str,
@@ -135,12 +138,14 @@ impl Bucket {
         self.put(&key, body, &Metadata::new(), &Condition::None).await.map(drop)
     }
 
-    /// Deletes the checksums, after the object was deleted or replaced by one without parts.
+    /// Deletes the companion object with a multipart object's checksums, after the multipart object
+    /// was deleted or replaced by a plain object.
     pub async fn delete_sums(&self, key: &str) -> Result<(), S3Error> {
         self.delete(&format!("{SUMS}{key}"), None).await
     }
 
-    /// The checksums of the section with byte `at` of an object, read once; empty: unknown.
+    /// Returns the checksums of the section of a multipart object that contains offset `at`, from
+    /// the cache or from S3. The result is empty if they are unknown.
     pub(super) fn sums<'a>(
         &'a self,
         key: &'a str,
@@ -153,7 +158,8 @@ impl Bucket {
         let read = async move || {
             let first = section * SECTION_BYTES;
             let range = first..first + SECTION_BYTES.min(1_000 + size / UNIT_BYTES * 6);
-            // Uses separate permits, because the caller that waits for this already holds one.
+            // Reads through the handle with separate permits: the caller already holds a request
+            // permit, and could deadlock waiting for a second.
             let nested = self.inner.nested.as_ref().unwrap_or(self);
             let found = nested.get_bytes(&format!("{SUMS}{key}"), None, range).await;
             let text = match found {
@@ -167,7 +173,8 @@ impl Bucket {
         Box::pin(async move { cell.get_or_try_init(read).await.cloned().unwrap_or_default() })
     }
 
-    /// The checksums of the [`SUMMED_PART_BYTES`] from `start` of an object, if all are known.
+    /// Returns the checksums of the 16 MiB part that begins at offset `start` of an object. The
+    /// result is empty unless all of them are known.
     pub async fn part_sums(&self, key: &str, etag: &Etag, size: u64, start: u64) -> Vec<u32> {
         let sums = self.sums(key, etag, size, start).await;
         let units = start / UNIT_BYTES..size.min(start + SUMMED_PART_BYTES).div_ceil(UNIT_BYTES);

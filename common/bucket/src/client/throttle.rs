@@ -8,30 +8,32 @@ use std::{
     time::Duration,
 };
 
-/// The gap after the first SlowDown, and the longest one: five requests a second.
+/// The interval between S3 requests after the first SlowDown. It grows up to `GAP_MAX`, which
+/// allows five requests a second.
 const GAP_FIRST: Duration = Duration::from_millis(4);
 const GAP_MAX: Duration = Duration::from_millis(200);
-/// A gap below this becomes zero, which ends the throttling.
+/// Minimum interval between throttled S3 requests. A shorter interval becomes zero, which ends the
+/// throttling.
 const GAP_MIN: Duration = Duration::from_millis(1);
-/// Each reply other than SlowDown multiplies the gap by this.
+/// The factor by which each reply other than SlowDown shortens the interval between S3 requests.
 const SHORTER: f64 = 0.65;
 
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
     state: Mutex<ThrottleState>,
-    /// Requests wait here, in order.
+    /// Keeps requests in order while they wait for their turn under throttling.
     queue: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
 struct ThrottleState {
     gap: Duration,
-    /// How often the gap has grown.
+    /// Counts how often SlowDown replies have doubled the interval between requests.
     turn: Round,
 }
 
-/// Counts how often the gap has grown. Only a request that began in the current round can make it
-/// grow again.
+/// Counts how often the interval between requests has doubled. Only a request that began after the
+/// last doubling can double the interval again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Round(u64);
 
@@ -50,7 +52,8 @@ impl Throttle {
         self.state().turn
     }
 
-    /// Records the end of a request.
+    /// Adjusts the interval between requests after a reply: doubles it after a SlowDown, and
+    /// otherwise shortens it.
     pub(super) fn answered(&self, begun: Round, throttled: bool) {
         let mut state = self.state();
         if !throttled {

@@ -11,16 +11,18 @@ use aws_sdk_s3::config::Credentials;
 
 use super::connect::{Connectors, profiles, variable};
 
-/// The settings of the environment or the profile.
+/// The settings for exchanging a web identity token for credentials, from the environment or the
+/// AWS profile.
 pub(super) struct WebIdentity {
     token_file: String,
-    /// MinIO needs none if the token names a policy.
+    /// The ARN of the role to assume. MinIO needs no role if the token names a policy.
     role: Option<String>,
     session: Option<String>,
 }
 
 impl WebIdentity {
-    /// `None` if there is no token, or if other credentials come first in the SDK's order.
+    /// Reads the web identity settings. `None` if no token file is configured, or if other
+    /// credentials take precedence in the SDK's order.
     pub(super) async fn find() -> Option<Self> {
         if variable("AWS_ACCESS_KEY_ID").is_some() {
             return None;
@@ -53,7 +55,8 @@ impl WebIdentity {
             .load()
             .await;
         let mut config = aws_sdk_sts::config::Builder::from(&shared);
-        // A token for a role at AWS is never sent to another company's S3 server.
+        // Other S3 servers than AWS have their token service at the S3 endpoint. But a token for an
+        // AWS role is never sent to such a server, which may be another company's.
         let is_at_s3 = !self.role.as_deref().is_some_and(is_of_aws)
             && variable("AWS_ENDPOINT_URL_STS").is_none();
         if let Some(endpoint) = connectors.endpoint.as_ref().filter(|_| is_at_s3) {

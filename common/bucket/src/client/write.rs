@@ -17,7 +17,7 @@ use crate::{
 };
 
 impl Condition {
-    /// The values of (If-Match, If-None-Match).
+    /// Returns the values of the headers If-Match and If-None-Match for this condition.
     pub(super) fn headers(&self, bucket: &Bucket) -> (Option<String>, Option<String>) {
         match self {
             Condition::None => (None, None),
@@ -27,7 +27,8 @@ impl Condition {
     }
 }
 
-/// Returns the new etag from a 2xx. Without an etag the outcome is unknown.
+/// Extracts the new object's etag from a successful reply. A reply without an etag gives
+/// `Ambiguous`, because the outcome is unknown.
 pub(super) fn made(op: Operation, key: &str, etag: Option<&str>) -> Result<Etag, S3Error> {
     match etag {
         Some(etag) if !etag.is_empty() => Ok(Etag::new(etag)),
@@ -36,7 +37,8 @@ pub(super) fn made(op: Operation, key: &str, etag: Option<&str>) -> Result<Etag,
 }
 
 impl Bucket {
-    /// Returns the etag of a mutation. If it differs from `expected`, the usual etag, looks it up.
+    /// Returns the verified etag of a new object. If the reply's etag `made` differs from
+    /// `expected`, the usual etag for these bytes, a HEAD decides which etag is right.
     pub(super) async fn confirmed(
         &self,
         op: Operation,
@@ -46,7 +48,8 @@ impl Bucket {
     ) -> Result<Etag, S3Error> {
         let Some(expected) = expected.filter(|e| *e != made) else { return Ok(made) };
         match self.head(key).await {
-            // The server computes its etags in another way, for example with encryption.
+            // The HEAD confirms the reply: this server computes etags in another way, for example
+            // because it encrypts.
             Ok(info) if info.etag == made => Ok(made),
             Ok(info) if info.etag == expected => Ok(expected),
             found => {
@@ -57,8 +60,8 @@ impl Bucket {
         }
     }
 
-    /// PUT of a whole object. The server checks the bytes with an MD5; the object's metadata gets
-    /// the checksums for readers.
+    /// Uploads a whole object with one PUT. The server verifies the bytes with an MD5, and the
+    /// object's metadata gets checksums for readers.
     pub async fn put(
         &self,
         key: &str,
@@ -106,8 +109,8 @@ impl Bucket {
                 .body(stream)
                 .customize()
                 .mutate_request(headers::send(&metadata))
-                // Content-MD5 protects the bytes; a signature with their SHA-256 would double the
-                // cost.
+                // The body isn't signed: Content-MD5 already protects the bytes, and their SHA-256
+                // would double the cost.
                 .disable_payload_signing();
             self.signed(request).send()
         };
@@ -116,9 +119,10 @@ impl Bucket {
         self.confirmed(op, key, made(op, key, reply.e_tag())?, expected).await
     }
 
-    /// COPY within the bucket. `source_etag` is a condition on the source, `condition` one on the
-    /// destination; a 412 does not say which one failed. `metadata` replaces the source's; `None`
-    /// keeps it. Tags are kept. At most 5 GiB: larger objects are copied in parts.
+    /// Copies an object of at most 5 GiB within the bucket; larger objects must be copied in parts.
+    /// `source_etag` is a condition on the source, and `condition` on the destination; a 412
+    /// doesn't say which failed. `metadata` replaces the source's metadata, and `None` keeps it.
+    /// Tags are always kept.
     #[boxed]
     pub async fn copy(
         &self,
@@ -175,7 +179,7 @@ impl Bucket {
         self.confirmed(op, key, made, same).await
     }
 
-    /// DELETE. Success also if the key does not exist, even with a condition.
+    /// Deletes an object. Also succeeds if the key doesn't exist, even with a condition.
     #[boxed]
     pub async fn delete(&self, key: &str, if_match: Option<&Etag>) -> Result<(), S3Error> {
         let op = Operation::Delete;
@@ -195,7 +199,7 @@ impl Bucket {
     }
 }
 
-/// Whether S3 encrypts with its key service: then no etag is an MD5.
+/// Whether S3 encrypts the object with KMS. The etag of such an object is not an MD5.
 pub(super) fn is_kms_encrypted(by: Option<&ServerSideEncryption>) -> bool {
     matches!(by, Some(ServerSideEncryption::AwsKms | ServerSideEncryption::AwsKmsDsse))
 }
@@ -209,7 +213,8 @@ pub(super) fn sdk_metadata(
     metadata: &Metadata,
 ) -> Option<std::collections::HashMap<String, String>> {
     let user = metadata.iter().filter(|(name, _)| !name.starts_with(':'));
-    // Encodes other characters as RFC 2047 does, because servers differ in how they send raw bytes.
+    // Encodes values that aren't ASCII as in RFC 2047, because servers differ in how they return
+    // raw bytes.
     let ascii = |value: &String| match value.is_ascii() {
         true => value.clone(),
         false => format!("=?UTF-8?B?{}?=", aws_smithy_types::base64::encode(value)),

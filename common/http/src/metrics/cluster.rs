@@ -8,13 +8,14 @@ use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::{NodeStatus, VoterStatus};
 use std::collections::BTreeMap;
 
-/// A voter counts as down if the leader has not heard from it for this time.
+/// Time in ms without an acknowledgement to the leader, after which the metrics show a voter as
+/// down.
 const VOTER_SILENT_MS: u64 = 3_000;
 
 /// The leader's report of the cluster's state.
 #[derive(Debug)]
 pub struct ClusterStats {
-    /// The status.
+    /// The cluster's status, as `ebb status` gets it.
     pub status: ClusterStatus,
     /// The voters of the first metadata shard.
     pub voters: Vec<VoterStatus>,
@@ -153,7 +154,8 @@ pub fn cores(metrics: &mut MetricSet, cores: &[CoreStats]) {
     write_core_metrics(metrics, "core", &parts);
 }
 
-/// A metric's name after its prefix, its help, and its value in one core.
+/// Defines a metric of cores: the name without its prefix, the help text, and the function that
+/// reads the value from one core's counters.
 type CoreMetric = (&'static str, &'static str, fn(&CoreStats) -> u64);
 
 const SIZES: [CoreMetric; 5] = [

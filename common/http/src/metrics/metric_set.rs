@@ -9,16 +9,16 @@ use std::fmt;
 /// The value of one series.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Value {
-    /// A number of things, or of bytes.
+    /// An integer value: a count, or a number of bytes.
     Whole(u64),
-    /// Seconds, or a ratio.
+    /// A fractional value: seconds, or a ratio.
     Real(f64),
     /// The sum of a histogram, and the upper bound and the count of each bucket.
     Buckets(f64, Vec<(f64, u64)>),
 }
 
 impl Value {
-    /// Milliseconds, as seconds.
+    /// Converts milliseconds to a value in seconds.
     pub fn of_ms(ms: u64) -> Self {
         Self::Real(ms as f64 / 1e3)
     }
@@ -66,13 +66,13 @@ pub struct Family {
 }
 
 impl Family {
-    /// Adds the only series, which has no labels.
+    /// Sets the value of a metric that has one series without labels.
     pub fn is(&mut self, value: impl Into<Value>) {
         self.with(&[], value);
     }
 
-    /// Adds a series. The labels' values are not escaped, so they must be words of the code or
-    /// numbers.
+    /// Adds a series with these labels. Label values are not escaped, so they must be constants or
+    /// numbers, never user input.
     pub fn with(&mut self, labels: &[(&'static str, &str)], value: impl Into<Value>) -> &mut Self {
         let labels = labels.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
         self.series.push((labels, value.into()));
@@ -117,7 +117,7 @@ impl MetricSet {
         self.add(name.into(), help, MetricType::Gauge)
     }
 
-    /// Adds a metric that only grows. The text has `_total` after its name.
+    /// Adds a metric that only grows. The encoder appends `_total` to the name.
     pub fn counter(&mut self, name: impl Into<String>, help: &'static str) -> &mut Family {
         self.add(name.into(), help, MetricType::Counter)
     }
@@ -131,7 +131,7 @@ impl MetricSet {
         self.0.push_mut(Family { name, help, kind, series: Vec::new() })
     }
 
-    /// The text, without the line that ends a scrape.
+    /// Encodes the metrics as OpenMetrics text, without the final `# EOF` line.
     pub(crate) fn into_text(self) -> String {
         let (mut registry, mut text) = (Registry::default(), String::new());
         registry.register_collector(Box::new(self));

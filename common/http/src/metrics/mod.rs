@@ -1,7 +1,7 @@
 //! The port for `/metrics`, `/livez` and `/readyz`, which each server and a mount can have.
 //!
-//! A process opens a [`Monitor`] early in its start, and gives it a [`Watched`] when it serves. A
-//! scrape then takes this path:
+//! A process opens a [`Monitor`] early in its start, and gives the monitor a [`MetricsSource`] once
+//! the process serves. A scrape then takes this path:
 //!
 //! 1. `monitor.rs` accepts the request, and selects the reply by its path.
 //! 2. `process.rs` adds CPU time and memory to a [`MetricSet`]. The [`Watched`] adds the counters that

@@ -1,4 +1,4 @@
-//! The port, and its paths.
+//! The HTTP port for metrics and health checks, and the paths that it serves.
 //!
 //! | path | reply |
 //! |---|---|
@@ -30,7 +30,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinHandle;
 
-/// Connections of the port at most.
+/// Maximum number of connections to the metrics port.
 const CONNECTIONS_MAX: usize = 32;
 /// How long a reply of the leader is cached.
 const REPLY_CACHE_TTL: Duration = Duration::from_millis(200);
@@ -40,7 +40,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// Why a process is not ready if the leader doesn't answer.
+/// The reason that `/readyz` gives when the metadata leader doesn't answer.
 pub const NO_LEADER: &str = "no leader of the metadata servers answers";
 
 /// A running process, as the source of its metrics and its readiness.
@@ -56,8 +56,9 @@ pub trait MetricsSource: Send + Sync + 'static {
         Box::pin(async { None })
     }
 
-    /// The reply to `/targets`, if this process has one. `host` is the name by which the caller
-    /// has reached this machine.
+    /// Returns the reply to `/targets`: Prometheus' list of the processes that this process has
+    /// started. `None`: this process has no such list. `host` is the name by which the caller
+    /// reached this machine.
     fn targets(&self, _host: Option<&str>) -> Option<String> {
         None
     }
@@ -73,7 +74,8 @@ async fn ask(leader: &LeaderClient, call: AdminCall) -> Option<AdminReply> {
     }
 }
 
-/// Asks the leader for the cluster's status. The error is for [`Watched::ready`].
+/// Asks the metadata leader for the cluster's status. The error is a text for
+/// [`MetricsSource::ready`].
 pub async fn status(leader: &LeaderClient) -> Result<ClusterStatus, String> {
     match ask(leader, AdminCall::Status).await {
         Some(AdminReply::Status(status)) => Ok(*status),
@@ -81,7 +83,8 @@ pub async fn status(leader: &LeaderClient) -> Result<ClusterStatus, String> {
     }
 }
 
-/// Asks the leader of a metadata shard for its voters. The error is for [`Watched::ready`].
+/// Asks the leader of a metadata shard for the shard's voters. The error is a text for
+/// [`MetricsSource::ready`].
 pub async fn voters(leader: &LeaderClient) -> Result<Vec<VoterStatus>, String> {
     match ask(leader, AdminCall::Voters).await {
         Some(AdminReply::Voters(voters)) => Ok(voters),
@@ -89,7 +92,7 @@ pub async fn voters(leader: &LeaderClient) -> Result<Vec<VoterStatus>, String> {
     }
 }
 
-/// The port can't be opened.
+/// The error when the metrics port can't listen on its address.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "metrics: cannot listen on {address}: {source}; choose an address of this machine, and a free \
@@ -104,8 +107,8 @@ pub struct ListenError {
 struct Cached<T>(Mutex<Option<(Instant, T)>>);
 
 impl<T: Clone> Cached<T> {
-    /// Returns the cached reply if it is fresh, and otherwise runs `ask`. Concurrent callers wait
-    /// for that one call.
+    /// Returns the cached reply if it is fresh, and otherwise awaits `ask` and caches the result.
+    /// Concurrent callers share that one call.
     async fn get(&self, ask: impl Future<Output = T>, at_timeout: T) -> T {
         let mut last = self.0.lock().await;
         match &*last {
@@ -126,7 +129,7 @@ struct Shared {
     cluster_text: Cached<Arc<str>>,
 }
 
-/// The port of a process. It closes when this is dropped.
+/// A process's HTTP port for metrics and health checks. Dropping the monitor closes the port.
 pub struct Monitor(Option<Open>);
 
 struct Open {
@@ -143,7 +146,8 @@ impl Drop for Open {
 }
 
 impl Monitor {
-    /// Opens the port, unless `address` is `None`. The process is live from now on, and not ready.
+    /// Opens the metrics port, unless `address` is `None`. `/livez` succeeds from now on, and
+    /// `/readyz` fails until [`Self::watch`] supplies a source.
     pub async fn open(
         role: &'static str,
         address: Option<SocketAddr>,
@@ -171,7 +175,7 @@ impl Monitor {
         Ok(Self(Some(Open { address, shared, serving, _stop: stop })))
     }
 
-    /// The address of the port, if there is one.
+    /// The address of the metrics port, or `None` if the process has no such port.
     pub fn address(&self) -> Option<SocketAddr> {
         self.0.as_ref().map(|open| open.address)
     }
@@ -200,8 +204,8 @@ impl Shared {
             refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return refusal;
         }
-        // At the connection limit, the port closes silent connections first. Marks this one as
-        // having sent a request.
+        // Marks the connection as having sent a request, because at the connection limit the port
+        // closes silent connections first.
         if let Some(proof) = request.extensions.get::<OnProof>() {
             (proof.0)();
         }

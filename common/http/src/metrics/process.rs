@@ -39,7 +39,7 @@ pub fn replies(metrics: &mut MetricSet, replies: &Replies) {
         .is(replies.waited().as_secs_f64());
 }
 
-/// The lowest memory limit of this process's control groups and those above them, in bytes.
+/// Returns the lowest memory limit among this process's cgroups and their ancestors, in bytes.
 pub fn memory_limit() -> Option<u64> {
     let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
     let limits = groups.lines().filter_map(|line| {
