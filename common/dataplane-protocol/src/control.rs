@@ -43,13 +43,13 @@ pub enum Control {
     /// reply [`ControlReply::Done`].
     FlushDone(MapVersion, Vec<FlushDone>),
     /// Reports aborted flushes: the core drops each inode's pins up to the given generation. The
-    /// extents stay dirty, and the minimum generation doesn't change. The map version means the
-    /// same as in [`Control::FlushDone`]. Reply `Done`.
+    /// extents stay dirty, and the minimum generation doesn't change. The cluster map version means
+    /// the same as in [`Control::FlushDone`]. Reply `Done`.
     FlushAborted(MapVersion, Vec<(InodeId, Generation)>),
     /// Installs the newer file layouts in these read grants: the core journals the pending
     /// truncates and drops the truncated data. Reply `Done`.
     ApplyLayouts(Vec<SignedGrant>),
-    /// Drops all data and state of deleted inodes. The map version means the same as in
+    /// Drops all data and state of deleted inodes. The cluster map version means the same as in
     /// [`Control::FlushDone`]. Reply `Done`.
     DropInodes(MapVersion, Vec<InodeId>),
     /// Drops clean chunks of these inodes, or of all inodes if the list is empty. Reply `Done`.
@@ -57,9 +57,9 @@ pub enum Control {
     /// Freezes a placement group durably: the core refuses writes to the group with `Frozen` until
     /// the group's epoch changes. Reply `Done`.
     Freeze(PgId, PgEpoch),
-    /// Stops serving the group in this epoch, even reads, because another member takes over
-    /// (PROTOCOL R44). Sent after `Freeze`. The core forgets this when its process restarts, but a
-    /// restart also starts a new epoch (R45). Reply `Done`.
+    /// Stops serving the placement group in this epoch, even reads, because another member takes
+    /// over (PROTOCOL R44). Sent after `Freeze`. The core forgets this when its process restarts,
+    /// but a restart also starts a new epoch (R45). Reply `Done`.
     Yield(PgId, PgEpoch),
     /// Asks for a page of a frozen placement group's write deduplication entries, starting after
     /// the given session and sequence number (PROTOCOL R27). Reply [`ControlReply::Windows`]; the
@@ -70,7 +70,7 @@ pub enum Control {
     /// committed, and a late `ReleasePg` of an older epoch doesn't remove them. Reply `Done` or
     /// `Refused`.
     TakeWindows(PgId, PgEpoch, Vec<WindowEntry>),
-    /// Asks what the core holds of a group. Reply [`ControlReply::Pg`].
+    /// Asks what the core holds of a placement group. Reply [`ControlReply::Pg`].
     PgStatus(PgId),
     /// Tells the core that other cores hold a placement group as of this epoch. Refused if this
     /// core has dirty data or pins of the group. Otherwise the group's clean data goes to the
@@ -232,7 +232,7 @@ pub struct WindowEntry {
     pub session: SessionId,
     /// The client has the replies to all its writes with a lower sequence number than this.
     pub below: Sequence,
-    /// Sequence of the write.
+    /// Sequence number of the write.
     pub sequence: Sequence,
     /// The generation under which the write was applied.
     pub generation: Generation,
@@ -362,7 +362,7 @@ pub struct CoreStats {
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "short-lived; one at a time")]
 pub enum ControlReply {
-    /// Done.
+    /// The request succeeded, and has no further result.
     Done,
     /// Not done, with the reason.
     Refused(String),

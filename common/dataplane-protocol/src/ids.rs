@@ -196,7 +196,7 @@ impl InodeId {
     pub const fn pool(self) -> u16 {
         self.origin() >> 8
     }
-    /// The incarnation of the cluster that created the inode; 0 for the root.
+    /// The incarnation of the cluster that created the inode; 0 for the root directory.
     pub const fn incarnation(self) -> u64 {
         self.0 >> Self::COUNTER_BITS & ((1 << Self::INCARNATION_BITS) - 1)
     }
@@ -226,7 +226,8 @@ impl InodeId {
     }
 
     /// The other inode numbers that [`Self::of_number`] maps to this id. They store the incarnation
-    /// in more bits than it needs, or have bits above the counter. The root has no other numbers.
+    /// in more bits than it needs, or have bits above the counter. The root directory has no other
+    /// numbers.
     pub fn other_numbers(self) -> impl Iterator<Item = u64> {
         let counter = self.0 & ((1 << Self::COUNTER_BITS) - 1);
         let lengths = significant(self.incarnation())..=Self::INCARNATION_BITS;
@@ -375,7 +376,7 @@ impl From<u16> for PgCount {
 /// How many copies a pool's data has, and how many of them a write needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Copies {
-    /// In-sync members that a group should have.
+    /// In-sync members that a placement group should have.
     pub replicas: u8,
     /// Minimum number of in-sync members for writes. With fewer members, writes wait (R42).
     pub min_in_sync: u8,

@@ -25,18 +25,18 @@ pub enum NodeState {
     Joining,
     /// May hold placement groups.
     Active,
-    /// The node's groups are being moved away.
+    /// The node's placement groups are being moved away.
     Draining,
     /// The node has left the cluster for good. Before that, it acknowledged a cluster map in which
     /// it has no placement group, and reported no dirty data and no pins.
     Gone,
-    /// The node was told to stop. Its groups are moved away, even if the cluster then has too few
-    /// nodes (PROTOCOL R136).
+    /// The node was told to stop. Its placement groups are moved away, even if the cluster then has
+    /// too few nodes (PROTOCOL R136).
     Leaving,
 }
 
 impl NodeState {
-    /// Whether the node's groups are being moved away.
+    /// Whether the node's placement groups are being moved away.
     pub const fn drains(self) -> bool {
         matches!(self, Self::Draining | Self::Leaving)
     }
@@ -55,7 +55,7 @@ impl NodeState {
     serde::Deserialize,
 )]
 pub struct NodeInfo {
-    /// The node.
+    /// The data node.
     pub id: NodeId,
     /// The random identity of the node's store. A wiped disk gets a new identity.
     pub store: u128,
@@ -118,7 +118,7 @@ impl NodeInfo {
     serde::Deserialize,
 )]
 pub struct CoreRef {
-    /// The node.
+    /// The data node.
     pub node: NodeId,
     /// The core's index on the node.
     pub core: CoreId,
@@ -140,8 +140,8 @@ pub struct CoreRef {
 pub struct PgEntry {
     /// The placement group's epoch, which grows with every change of the members.
     pub epoch: PgEpoch,
-    /// The in-sync members in order; the first is the primary. Empty: the group has no member
-    /// (after `ebb scale 0`).
+    /// The in-sync members in order; the first is the primary. Empty: the placement group has no
+    /// member (after `ebb scale 0`).
     pub members: Vec<CoreRef>,
     /// Cores that are becoming members: they get every mutation, but don't count as in-sync yet
     /// (R47).
@@ -149,7 +149,7 @@ pub struct PgEntry {
     /// The version of the cluster map in which the current primary took over. The primary refuses
     /// grants that were issued under an older version.
     pub since_map_version: MapVersion,
-    /// The group is moving to other members: its primary refuses writes.
+    /// The placement group is moving to other members: its primary refuses writes.
     pub moving: bool,
     /// The last epoch in which the placement group got a primary that lacks the earlier write
     /// deduplication entries (PROTOCOL R24, R27). That primary can't tell whether an unanswered
@@ -161,15 +161,15 @@ pub struct PgEntry {
 }
 
 impl PgEntry {
-    /// The core that serves the group.
+    /// The core that serves the placement group.
     pub fn primary(&self) -> Option<CoreRef> {
         self.members.first().copied()
     }
-    /// All cores that have data of the group: the in-sync members, then the syncing ones.
+    /// All cores that have data of the placement group: the in-sync members, then the syncing ones.
     pub fn holders(&self) -> impl Iterator<Item = CoreRef> {
         self.members.iter().chain(&self.syncing).copied()
     }
-    /// Whether the group has another member beside the primary, in-sync or syncing.
+    /// Whether the placement group has another member beside the primary, in-sync or syncing.
     pub fn has_backups(&self) -> bool {
         self.members.len() + self.syncing.len() > 1
     }
@@ -191,7 +191,7 @@ impl PgEntry {
 pub struct ClusterMap {
     /// The cluster map's version, which grows with every change.
     pub version: MapVersion,
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
     /// How often the cluster was started.
     pub incarnation: Incarnation,
@@ -210,12 +210,13 @@ impl ClusterMap {
     pub fn pg_count(&self) -> PgCount {
         match self.per_pool {
             1..=PgCount::PER_POOL_MAX => PgCount::new(self.per_pool),
-            // Limits the count if a peer sends a map with more groups than ids exist.
+            // Limits the count if a peer sends a cluster map with more placement groups than ids
+            // exist.
             _ => PgCount::from(u16::try_from(self.pgs.len()).unwrap_or(u16::MAX)),
         }
     }
-    /// The group of a chunk. `None` before the cluster is formatted, and if the map is older than
-    /// the chunk's pool.
+    /// The placement group of a chunk. `None` before the cluster is formatted, and if the cluster
+    /// map is older than the chunk's pool.
     pub fn pg_of(&self, inode: InodeId, chunk: ChunkIndex) -> Option<(PgId, &PgEntry)> {
         if self.pgs.is_empty() {
             return None;
@@ -223,11 +224,11 @@ impl ClusterMap {
         let id = PgId::of_chunk(inode, chunk, self.pg_count());
         Some((id, self.pgs.get(usize::from(id.0))?))
     }
-    /// The group with this id, if its pool is in use.
+    /// The placement group with this id, if its pool is in use.
     pub fn group(&self, pg: PgId) -> Option<&PgEntry> {
         self.pgs.get(usize::from(pg.0)).filter(|_| self.in_use(pg))
     }
-    /// The groups of all pools in use.
+    /// The placement groups of all pools in use.
     pub fn groups(&self) -> impl Iterator<Item = (PgId, &PgEntry)> {
         let all = self.pgs.iter().take(usize::from(u16::MAX)).enumerate();
         all.map(|(i, entry)| (PgId(i as u16), entry)).filter(|(pg, _)| self.in_use(*pg))
@@ -242,7 +243,7 @@ impl ClusterMap {
             (pool, _) => Copies::of_pool(pool),
         }
     }
-    /// Whether a memory node may hold the group. Other nodes may hold any group.
+    /// Whether a memory node may hold the placement group. Other nodes may hold any group.
     pub fn is_for_memory(&self, pg: PgId) -> bool {
         pg.0.checked_div(self.per_pool) == Some(PgCount::MEMORY_POOL) && self.replicas(pg, 0) == 1
     }
@@ -255,7 +256,8 @@ impl ClusterMap {
     pub fn replicas(&self, pg: PgId, own: u8) -> u8 {
         self.copies(pg).map_or(own, |copies| copies.replicas)
     }
-    /// Whether the group's pool is in use. Groups of a pool that was opened have `min_in_sync` set.
+    /// Whether the placement group's pool is in use. Groups of a pool that was opened have
+    /// `min_in_sync` set.
     fn in_use(&self, pg: PgId) -> bool {
         let asked = |e: &PgEntry| e.min_in_sync > 0;
         self.per_pool == 0
@@ -271,7 +273,7 @@ impl ClusterMap {
         let node = self.node(core.node)?;
         Some((&node.host, *node.ports.get(usize::from(core.core.0))?))
     }
-    /// Groups of which the node is a member, in-sync or syncing.
+    /// Placement groups of which the node is a member, in-sync or syncing.
     pub fn groups_of(&self, node: NodeId) -> impl Iterator<Item = (PgId, &PgEntry)> {
         self.pgs
             .iter()
@@ -280,7 +282,7 @@ impl ClusterMap {
             .filter(move |(_, pg)| pg.holders().any(|m| m.node == node))
             .map(|(i, pg)| (PgId(i as u16), pg))
     }
-    /// The groups whose in-sync members are all on this node.
+    /// The placement groups whose in-sync members are all on this node.
     pub fn only_on(&self, node: NodeId) -> impl Iterator<Item = (PgId, &PgEntry)> {
         let alone =
             move |pg: &PgEntry| !pg.members.is_empty() && pg.members.iter().all(|m| m.node == node);

@@ -20,11 +20,11 @@ pub const CHUNKS_NAMED_MAX: usize = 16_384;
 /// One message of the replication stream from a placement group's primary to another member.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct Shipped {
-    /// The group.
+    /// The placement group.
     pub pg: PgId,
-    /// Epoch of the group at the primary.
+    /// Epoch of the placement group at the primary.
     pub epoch: PgEpoch,
-    /// The version of the map in which the sender is primary.
+    /// The version of the cluster map in which the sender is primary.
     pub map_version: MapVersion,
     /// The number of the replication stream, chosen by the primary. Each stream begins with
     /// [`Ship::Begin`].
@@ -39,8 +39,8 @@ pub struct Shipped {
 /// to a member.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum Ship {
-    /// Starts a copy of the group. From here on the member records which inodes and chunks the copy
-    /// includes.
+    /// Starts a copy of the placement group. From here on the member records which inodes and
+    /// chunks the copy includes.
     Begin,
     /// A page of write deduplication entries. During the copy of a placement group, the member
     /// keeps each entry in memory until it gets the last extent list of the entry's chunk, a
@@ -112,7 +112,7 @@ pub struct ShippedWrite {
     pub generation: Generation,
     /// The writer's session.
     pub session: SessionId,
-    /// Sequence of the write.
+    /// Sequence number of the write.
     pub sequence: Sequence,
     /// The client has the replies to all its writes with a lower sequence number than this.
     pub answered_below: Sequence,
@@ -171,8 +171,8 @@ pub struct CopiedExtent {
     pub staged: u16,
 }
 
-/// The state of an inode in one group: minimum generation, layout version, seals and high-water
-/// marks.
+/// The state of an inode in one placement group: minimum generation, layout version, seals and
+/// high-water marks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct CopiedScope {
     /// The inode.
@@ -193,10 +193,10 @@ pub struct CopiedScope {
 /// later heartbeats.
 pub const MEMBERSHIP_REQUESTS_MAX: usize = 1024;
 
-/// Membership changes that a node's cores request, as primaries of their groups. Each heartbeat
-/// repeats the requests until they are done or obsolete. A request changes nothing by itself: a
-/// command of the metadata plane changes the members, and only if the group is still in the
-/// request's epoch (R43).
+/// Membership changes that a node's cores request, as primaries of their placement groups. Each
+/// heartbeat repeats the requests until they are done or obsolete. A request changes nothing by
+/// itself: a command of the metadata plane changes the members, and only if the group is still in
+/// the request's epoch (R43).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct MembershipRequests {
     /// Syncing members that should become in-sync, last in the member order (R47). They have
@@ -208,16 +208,16 @@ pub struct MembershipRequests {
     /// metadata plane removes these members, unless it finds that the primary itself is cut off.
     /// Until that decision, the primary acknowledges no write.
     pub unreachable: Vec<MembershipRequest>,
-    /// Cores that request a new primary term in all their groups, so that they can forget the
-    /// minimum generations of files without data (R96). Each request is valid for the map version
-    /// that the core has.
+    /// Cores that request a new primary term in all their placement groups, so that they can forget
+    /// the minimum generations of files without data (R96). Each request is valid for the cluster
+    /// map version that the core has.
     pub new_primary_terms: Vec<(CoreRef, MapVersion)>,
 }
 
-/// A request to change the state of one member of a group.
+/// A request to change the state of one member of a placement group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
 pub struct MembershipRequest {
-    /// The group.
+    /// The placement group.
     pub pg: PgId,
     /// The epoch in which the request is valid.
     pub epoch: PgEpoch,

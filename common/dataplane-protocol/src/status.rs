@@ -20,9 +20,10 @@ pub enum Status {
     /// The placement group has another epoch or another primary than the request assumes. The
     /// client fetches the cluster map.
     StaleEpoch = 6,
-    /// The core has no live lease for the group: wait `retry_after_ms`.
+    /// The core has no live lease for the placement group: wait `retry_after_ms`.
     NoLease = 7,
-    /// The group is moving to other members: wait `retry_after_ms`, then fetch the map.
+    /// The placement group is moving to other members: wait `retry_after_ms`, then fetch the
+    /// cluster map.
     Frozen = 8,
     /// Too many requests in flight: wait `retry_after_ms`.
     Busy = 9,

@@ -56,7 +56,7 @@ pub enum AdminCall {
     /// Sets a data node's state. `Gone` is refused unless the node is in no placement group, and
     /// has since reported that it has no dirty data and no pins (I8). Reply `Done`.
     SetNodeState {
-        /// The node.
+        /// The data node.
         node: NodeId,
         /// The node's new state.
         state: NodeState,
@@ -65,7 +65,7 @@ pub enum AdminCall {
     /// isn't zero, the leader may move the group again afterwards. The reply comes when the move
     /// has begun; the cluster status shows the progress. Reply `Done`.
     MovePg {
-        /// The group.
+        /// The placement group.
         pg: PgId,
         /// The placement group's new members, primary first. An empty list leaves it without
         /// members.
@@ -74,19 +74,19 @@ pub enum AdminCall {
     /// Stores a subtree in S3. With `wait` the reply comes when all data that was dirty at the call
     /// is in S3 or has failed. Reply [`AdminReply::Flushed`].
     Flush {
-        /// Root of the subtree.
+        /// The inode at the top of the subtree.
         inode: InodeId,
         /// Whether the reply waits for the end of the flush.
         wait: bool,
     },
     /// Drops clean cached data of a subtree. Reply `Done`.
     Evict {
-        /// Root of the subtree.
+        /// The inode at the top of the subtree.
         inode: InodeId,
     },
     /// Reads a subtree's files into the cache. Reply `Done`.
     Warm {
-        /// Root of the subtree.
+        /// The inode at the top of the subtree.
         inode: InodeId,
     },
     /// `ebb down`: refuses new grants, creates and joins, then flushes everything. Reply
@@ -102,10 +102,10 @@ pub enum AdminCall {
     /// Cancels `Shutdown`. Reply `Done`.
     Resume,
     /// Reports what would be lost if a node never came back. With `yes`, gives that data up and
-    /// removes the node from the map (PROTOCOL R24). Refused while the node may have a lease. Reply
-    /// [`AdminReply::Abandoned`].
+    /// removes the node from the cluster map (PROTOCOL R24). Refused while the node may have a
+    /// lease. Reply [`AdminReply::Abandoned`].
     Abandon {
-        /// The node.
+        /// The data node.
         node: NodeId,
         /// Whether to discard the data. If false, the call only reports what would be lost.
         yes: bool,
@@ -113,13 +113,13 @@ pub enum AdminCall {
     /// Removes a data node whose store was wiped from the cluster map. The node must have no lease
     /// and be in no placement group. Reply `Done`.
     Forget {
-        /// The node.
+        /// The data node.
         node: NodeId,
     },
     /// Reports that the store of an unreachable data node no longer exists, so that files of jobs
     /// stop waiting for that node (PROTOCOL R91). Reply `Done`.
     StoreLost {
-        /// The node.
+        /// The data node.
         node: NodeId,
     },
     /// Starts a consistency check of the namespace (`None`), or continues the check with this
@@ -147,7 +147,7 @@ pub enum AdminCall {
     AddVoter {
         /// The voter id that the server was started with.
         id: u64,
-        /// host:port
+        /// The server's address, as host:port.
         address: String,
     },
     /// Removes a voter. Refused if no majority of the remaining voters answers. Reply `Done`, also
@@ -178,7 +178,7 @@ pub enum AdminCall {
     /// Flushes a subtree, compares it with the bucket, and drops its data from the cache. Reply
     /// `Done`.
     Clear {
-        /// Root of the subtree.
+        /// The inode at the top of the subtree.
         inode: InodeId,
     },
     /// Asks for the cluster's load and sizing decisions of the last hour, as far as this leader has
@@ -221,7 +221,7 @@ pub enum VoterRole {
 pub struct VoterStatus {
     /// The voter's id, which is never reused.
     pub id: u64,
-    /// host:port
+    /// The server's address, as host:port.
     pub address: String,
     /// The voter's role in the Raft group.
     pub role: VoterRole,
@@ -303,18 +303,18 @@ impl AbandonReport {
 /// A data node whose lease has expired, so that it serves no requests.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
 pub struct CutOff {
-    /// The node.
+    /// The data node.
     pub node: NodeId,
     /// Time since the node's lease expired, in ms.
     pub since_ms: u64,
-    /// Groups that wait for the node, because it may have the only copy of data.
+    /// Placement groups that wait for the node, because it may have the only copy of data.
     pub waiting: Vec<PgId>,
 }
 
 /// Status of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
 pub struct NodeStatus {
-    /// The node.
+    /// The data node.
     pub node: NodeId,
     /// The node's name. A node that registers later under the same name replaces this node
     /// (PROTOCOL R100).
@@ -473,7 +473,7 @@ impl ClusterStatus {
 /// Status of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
 pub struct ClusterStatus {
-    /// The map.
+    /// The cluster map.
     pub map: ClusterMap,
     /// The number of members that each placement group should have.
     pub replicas: u8,
@@ -627,7 +627,7 @@ impl Unstored {
 /// Replies to [`AdminCall`]s.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum AdminReply {
-    /// Done.
+    /// The request succeeded, and has no further result.
     Done,
     /// Status of the cluster.
     Status(Box<ClusterStatus>),

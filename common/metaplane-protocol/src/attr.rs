@@ -120,13 +120,13 @@ pub fn device_of(text: &[u8]) -> Option<u32> {
 pub struct Attr {
     /// The inode.
     pub inode: InodeId,
-    /// Its kind.
+    /// The kind of inode.
     pub kind: FileKind,
     /// Permission bits (07777), without the type.
     pub mode: u32,
-    /// Owner.
+    /// The owner's user id.
     pub uid: u32,
-    /// Group.
+    /// The owning group's id.
     pub gid: u32,
     /// Number of names; 0: unlinked but open.
     pub nlink: u32,
@@ -134,9 +134,9 @@ pub struct Attr {
     pub size: u64,
     /// Last access, as a client set it explicitly (reads don't update it).
     pub atime: Time,
-    /// Last change of the content.
+    /// Time of the last change of the content.
     pub mtime: Time,
-    /// Last change of the inode.
+    /// Time of the last change of the inode.
     pub ctime: Time,
     /// The etag that S3 clients see for the file's content.
     pub etag: Etag,
@@ -195,9 +195,9 @@ impl Attr {
 pub struct Permissions {
     /// Permission bits.
     pub mode: u32,
-    /// Owner.
+    /// The owner's user id.
     pub uid: u32,
-    /// Group.
+    /// The owning group's id.
     pub gid: u32,
 }
 
@@ -206,9 +206,9 @@ pub struct Permissions {
 pub struct SetAttr {
     /// Permission bits.
     pub mode: Option<u32>,
-    /// Owner.
+    /// The owner's user id.
     pub uid: Option<u32>,
-    /// Group.
+    /// The owning group's id.
     pub gid: Option<u32>,
     /// The new size in bytes, which truncates or extends the file (PROTOCOL §4).
     pub size: Option<u64>,

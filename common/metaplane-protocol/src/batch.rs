@@ -34,15 +34,15 @@ const CHANGE_BYTES: usize = 160;
 pub struct Stat {
     /// Permission bits.
     pub mode: u32,
-    /// Owner.
+    /// The owner's user id.
     pub uid: u32,
-    /// Group.
+    /// The owning group's id.
     pub gid: u32,
-    /// Last access.
+    /// Time of the last access.
     pub atime: Time,
-    /// Last change of the content.
+    /// Time of the last change of the content.
     pub mtime: Time,
-    /// Last change of any kind.
+    /// Time of the last change of the inode.
     pub ctime: Time,
 }
 

@@ -113,8 +113,8 @@ pub enum Repair {
     /// Fixes a directory entry: deletes the entry if it has no inode, or makes it the inode's name
     /// if the inode has no other name.
     Name(InodeId, Name),
-    /// Restores an inode's name, or names it `lost+found-<id>` in the root if that name is taken.
-    /// Deletes an inode without name and handle.
+    /// Restores an inode's name, or names it `lost+found-<id>` in the root directory if that name
+    /// is taken. Deletes an inode without name and handle.
     Orphan(InodeId),
     /// Rewrites a handle's records in all tables, or deletes the handle if its session or inode is
     /// gone.
@@ -195,7 +195,7 @@ impl Checked {
 pub struct Stray {
     /// The core that has the dirty data.
     pub core: CoreRef,
-    /// The group.
+    /// The placement group.
     pub pg: PgId,
     /// The inode.
     pub inode: InodeId,

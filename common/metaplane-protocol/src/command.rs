@@ -47,22 +47,22 @@ pub enum Command {
     /// Initialises an empty state machine with the cluster's identity and fixed settings. Takes
     /// effect only once.
     Format {
-        /// The cluster.
+        /// The cluster's id.
         cluster: ClusterId,
         /// Number of placement groups, in the stored form of `PgCount`.
         pg_count: u16,
         /// How often a cluster was started on this bucket. Part of every inode id.
         incarnation: Incarnation,
-        /// Whether the root's entries must be listed from S3.
+        /// Whether the root directory's entries must be listed from S3.
         backed: bool,
         /// What clients may do.
         access: Access,
     },
     /// A client's mutation.
     Client {
-        /// The session.
+        /// The client's session.
         session: SessionId,
-        /// Its sequence.
+        /// The request's sequence number in the session.
         sequence: Sequence,
         /// The client has the replies to all its requests with a lower sequence number, so the
         /// state machine may delete its copies of those replies.
@@ -74,7 +74,7 @@ pub enum Command {
     OpenSession {
         /// Identity of the client.
         client: u128,
-        /// Shown in `ebb status`.
+        /// A description of the client, shown in `ebb status`.
         label: String,
         /// The token that the client authenticated with. `None`: the client has the cluster key.
         holder: Option<Holder>,
@@ -84,7 +84,7 @@ pub enum Command {
     EndSessions(Vec<SessionId>),
     /// A data node registers. Reply [`CommandReply::Node`].
     RegisterNode(NodeCall),
-    /// Changes a node's state. `Gone` removes it from the map.
+    /// Changes a node's state. `Gone` removes it from the cluster map.
     SetNodeState(NodeId, NodeState),
     /// Sets the wanted number of nodes.
     SetDesired(u32),
@@ -95,9 +95,9 @@ pub enum Command {
     /// until the group has a member again (PROTOCOL R27). The leader sends the entries of live
     /// sessions page by page, before `SetPg`.
     KeepWindows {
-        /// The group.
+        /// The placement group.
         pg: PgId,
-        /// The epoch in which the group's last primary was frozen.
+        /// The epoch in which the placement group's last primary was frozen.
         from: PgEpoch,
         /// Writes that were applied in that epoch.
         entries: Vec<WindowEntry>,
@@ -106,22 +106,22 @@ pub enum Command {
     /// version, and sets `since_map_version` to the new version. Refused if the group's epoch isn't
     /// `from`.
     SetPg {
-        /// The group.
+        /// The placement group.
         pg: PgId,
-        /// Epoch that the decision is based on.
+        /// The placement group's epoch when the leader decided on this command.
         from: PgEpoch,
-        /// New members.
+        /// The placement group's new members, primary first.
         members: Vec<CoreRef>,
     },
     /// Replaces the lost member of a placement group by a core that lacks the group's write
     /// deduplication entries. Works like `SetPg`, but is refused if the lost node may have the only
     /// copy of any data (PROTOCOL R23, R24).
     ReplaceMember {
-        /// The group.
+        /// The placement group.
         pg: PgId,
-        /// Epoch that the decision is based on.
+        /// The placement group's epoch when the leader decided on this command.
         from: PgEpoch,
-        /// New members.
+        /// The placement group's new members, primary first.
         members: Vec<CoreRef>,
         /// The state machine's count of applied commands after the lost node's lease had ended.
         cut_off: u64,
@@ -129,7 +129,7 @@ pub enum Command {
     /// Gives up the dirty data of those listed inodes of which an unreachable node may have the
     /// only copy. Skips the other listed inodes.
     AbandonInodes {
-        /// The node.
+        /// The data node.
         node: NodeId,
         /// The state machine's count of applied commands after the node's lease had ended.
         cut_off: u64,
@@ -139,7 +139,7 @@ pub enum Command {
     /// Removes an unreachable data node from the cluster map. Refused while the node may have the
     /// only copy of any data. Afterwards the node's store can't register again.
     RemoveNode {
-        /// The node.
+        /// The data node.
         node: NodeId,
         /// The state machine's count of applied commands after the node's lease had ended.
         cut_off: u64,
@@ -155,9 +155,9 @@ pub enum Command {
     /// Adds a core to a placement group as a syncing member, in a new epoch (PROTOCOL R43). Like
     /// the next three commands, does nothing if the group's epoch isn't `from`.
     AddMember {
-        /// The group.
+        /// The placement group.
         pg: PgId,
-        /// Epoch that the decision is based on.
+        /// The placement group's epoch when the leader decided on this command.
         from: PgEpoch,
         /// The new member.
         member: CoreRef,
@@ -165,18 +165,18 @@ pub enum Command {
     /// Promotes a syncing member of a placement group to the last in-sync member, after the primary
     /// has reported that the member has all data (R47).
     MemberInSync {
-        /// The group.
+        /// The placement group.
         pg: PgId,
-        /// Epoch that the decision is based on.
+        /// The placement group's epoch when the leader decided on this command.
         from: PgEpoch,
         /// The syncing member.
         member: CoreRef,
     },
-    /// Removes a backup from a group (R43).
+    /// Removes a backup from a placement group (R43).
     DropMember {
-        /// The group.
+        /// The placement group.
         pg: PgId,
-        /// Epoch that the decision is based on.
+        /// The placement group's epoch when the leader decided on this command.
         from: PgEpoch,
         /// The backup.
         member: CoreRef,
@@ -187,9 +187,9 @@ pub enum Command {
     /// Makes an in-sync member the primary, in a new epoch and a new primary term (R44). The leader
     /// first makes sure that the old primary has stopped serving.
     TakeOver {
-        /// The group.
+        /// The placement group.
         pg: PgId,
-        /// Epoch that the decision is based on.
+        /// The placement group's epoch when the leader decided on this command.
         from: PgEpoch,
         /// The new primary.
         to: CoreRef,
@@ -301,9 +301,9 @@ pub enum Command {
     /// accepts writes again (PROTOCOL R25). Late requests of the cancelled move name the old epoch,
     /// and are refused.
     Stay {
-        /// The group.
+        /// The placement group.
         pg: PgId,
-        /// Epoch that the decision is based on.
+        /// The placement group's epoch when the leader decided on this command.
         from: PgEpoch,
     },
     /// Forgets S3 keys that can't be mapped to a path, because their objects are no longer in the
@@ -327,8 +327,8 @@ pub enum Command {
     /// Ends the jobs that are no longer held. Then removes up to this many directory entries of
     /// ended jobs.
     JobStep(u32),
-    /// Begins a new epoch and a new primary term in each group of which this core is the primary
-    /// (PROTOCOL R96). Refused unless the map has this version.
+    /// Begins a new epoch and a new primary term in each placement group of which this core is the
+    /// primary (PROTOCOL R96). Refused unless the cluster map has this version.
     NewPrimaryTerm(CoreRef, MapVersion),
     /// Extends the lifetime of all jobs by this many milliseconds. The leader has stalled, so the
     /// clients that hold the jobs couldn't renew them (PROTOCOL R101).
@@ -344,18 +344,18 @@ pub enum ShardCommand {
     Be(Shard),
     /// Copies the cluster map and the wanted number of nodes from the first metadata shard.
     Follow {
-        /// The map; `None`: no newer one.
+        /// The cluster map; `None`: no newer one.
         map: Option<ClusterMap>,
         /// The wanted number of data nodes, and the last wanted number that was above zero.
         nodes: (u32, u32),
     },
     /// Copies a session that was opened in the first metadata shard into this shard.
     Admit {
-        /// The session.
+        /// The client's session.
         session: SessionId,
         /// The random identity of the session's client.
         client: u128,
-        /// Shown in `ebb status`.
+        /// A description of the client, shown in `ebb status`.
         label: String,
         /// The token that the client authenticated with. `None`: the client has the cluster key.
         holder: Option<Holder>,
@@ -376,9 +376,9 @@ pub enum ShardCommand {
         tx: (u128, u64),
         /// The encoded records of the inodes that move, as the source shard prepared them.
         payload: Vec<u8>,
-        /// The session.
+        /// The client's session.
         session: SessionId,
-        /// Its sequence.
+        /// The request's sequence number in the session.
         sequence: Sequence,
         /// The client has the replies to all its requests with a lower sequence number, so the
         /// state machine may delete its copies of those replies.
@@ -388,26 +388,28 @@ pub enum ShardCommand {
         /// The rename's flags, as in [`Op::Rename`].
         flags: u32,
     },
-    /// Ends a rename transaction that this shard has prepared: committed (`true`) or aborted.
+    /// Ends a rename transaction that this metadata shard has prepared: committed (`true`) or
+    /// aborted.
     Finish(u128, bool),
-    /// Asks whether this shard has committed a rename transaction. If not, the shard will never
-    /// commit it. Reply [`CommandReply::Decided`].
+    /// Asks whether this metadata shard has committed a rename transaction. If not, the shard will
+    /// never commit it. Reply [`CommandReply::Decided`].
     Decide(u128),
-    /// Forgets committed rename transactions, because the shard that prepared them now knows the
-    /// outcome.
+    /// Forgets committed rename transactions, because the metadata shard that prepared them now
+    /// knows the outcome.
     Forget(Vec<u128>),
     /// Applies messages from the outbox of the metadata shard with this number.
     TakeMessages(u8, Vec<OutboxMessage>),
-    /// Deletes the messages with these numbers from this shard's outbox, because their receivers
-    /// have applied them.
+    /// Deletes the messages with these numbers from this metadata shard's outbox, because their
+    /// receivers have applied them.
     MessagesTaken(Vec<u64>),
-    /// Records `error` as the reply to a client's rename between shards, when the leader found the
-    /// error without this shard's state machine. If an earlier attempt of the same request already
-    /// has a recorded reply, that reply stays (PROTOCOL R70). Reply [`CommandReply::Op`].
+    /// Records `error` as the reply to a client's rename between metadata shards, when the leader
+    /// found the error without this shard's state machine. If an earlier attempt of the same
+    /// request already has a recorded reply, that reply stays (PROTOCOL R70). Reply
+    /// [`CommandReply::Op`].
     Refuse {
-        /// The session.
+        /// The client's session.
         session: SessionId,
-        /// Its sequence.
+        /// The request's sequence number in the session.
         sequence: Sequence,
         /// The client has the replies to all its requests with a lower sequence number, so the
         /// state machine may delete its copies of those replies.
@@ -422,7 +424,7 @@ pub enum ShardCommand {
 pub struct Prepare {
     /// Random id of the transaction.
     pub tx: u128,
-    /// The destination shard, which commits or aborts the transaction.
+    /// The destination metadata shard, which commits or aborts the transaction.
     pub to: u8,
     /// The old directory.
     pub parent: InodeId,
@@ -443,15 +445,15 @@ pub struct IngestPage {
 /// signs any grant in it.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum OpOutcome {
-    /// Done.
+    /// The request succeeded, and has no further result.
     Done,
     /// The inode after the change.
     Attr(Attr),
     /// A file was opened. The grant is not signed yet.
     Opened {
-        /// Attributes.
+        /// The inode's attributes.
         attr: Attr,
-        /// Handle.
+        /// The handle of the open file.
         handle: HandleId,
         /// The grant to sign.
         grant: Grant,
@@ -467,7 +469,7 @@ pub enum OpOutcome {
 /// Reply of the state machine to a command.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum CommandReply {
-    /// Done.
+    /// The request succeeded, and has no further result.
     Done,
     /// Outcome of a client's operation.
     Op(FsResult<OpOutcome>),
@@ -485,7 +487,7 @@ pub enum CommandReply {
     Keys(Vec<String>),
     /// Whether a transaction was committed.
     Decided(bool),
-    /// The outcome of a client's rename from another shard, and whether this transaction performed
-    /// the rename. If not, the outcome is the recorded reply of an earlier attempt.
+    /// The outcome of a client's rename from another metadata shard, and whether this transaction
+    /// performed the rename. If not, the outcome is the recorded reply of an earlier attempt.
     Committed(FsResult<OpOutcome>, bool),
 }

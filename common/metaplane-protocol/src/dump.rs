@@ -87,25 +87,26 @@ pub struct Object {
 )]
 #[serde(deny_unknown_fields)]
 pub struct Record {
-    /// From the root, without a slash at either end; empty: the root.
+    /// The path from the root directory, without a slash at either end. The root directory has an
+    /// empty path.
     pub path: String,
     /// Kind of the inode.
     pub kind: FileKind,
     /// Permission bits.
     pub mode: u32,
-    /// Owner.
+    /// The owner's user id.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub uid: u32,
-    /// Group.
+    /// The owning group's id.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub gid: u32,
     /// The file's size in bytes; 0 for a directory.
     pub size: u64,
     /// Last access, ns since 1970.
     pub atime: Time,
-    /// Last change of the content.
+    /// Time of the last change of the content.
     pub mtime: Time,
-    /// Last change of anything.
+    /// Time of the last change of the inode.
     pub ctime: Time,
     /// Target of a symbolic link.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -12,7 +12,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub struct FlushTicket {
     /// The inode.
     pub inode: InodeId,
-    /// Its kind.
+    /// The kind of inode.
     pub kind: FileKind,
     /// The generation that the flush stores (files only). If `needs_seal`, the leader seals it at
     /// the primary of every stripe below `alloc_limit`.
@@ -81,7 +81,7 @@ pub enum FlushPlan {
 pub struct StorePlan {
     /// The inode.
     pub inode: InodeId,
-    /// The generation.
+    /// The generation that the flush stores.
     pub generation: Generation,
     /// Attributes that go into the object's metadata, and the size of the object.
     pub attr: Attr,
@@ -173,7 +173,7 @@ pub struct Upload {
 pub struct FlushOutcome {
     /// The inode.
     pub inode: InodeId,
-    /// The generation.
+    /// The generation that the flush stores.
     pub generation: Generation,
     /// Nonce of the request.
     pub nonce: u128,
@@ -286,9 +286,9 @@ pub struct RescuedRange {
 /// An S3 object that another program wrote, with the file attributes from its metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ForeignObject {
-    /// Etag.
+    /// The object's etag.
     pub etag: String,
-    /// Bytes.
+    /// The size in bytes.
     pub size: u64,
     /// The file attributes from the object's metadata, with defaults for the missing ones.
     pub attrs: IngestAttrs,
@@ -301,9 +301,9 @@ pub struct IngestAttrs {
     pub kind: FileKind,
     /// Permission bits.
     pub mode: u32,
-    /// Owner.
+    /// The owner's user id.
     pub uid: u32,
-    /// Group.
+    /// The owning group's id.
     pub gid: u32,
     /// Modification time (from the metadata, else Last-Modified).
     pub mtime: crate::attr::Time,
@@ -407,7 +407,7 @@ pub struct IngestEntry {
     /// that its marker would have, with an empty etag. The key records where the directory was
     /// found, because a parent directory may have been renamed since.
     pub object: Option<IngestObject>,
-    /// Attributes.
+    /// The inode's attributes.
     pub attrs: IngestAttrs,
 }
 
@@ -417,9 +417,9 @@ pub struct IngestObject {
     /// The object's key, relative to the cluster's prefix. The key of a directory marker ends in
     /// `/`.
     pub key: String,
-    /// Etag.
+    /// The object's etag.
     pub etag: String,
-    /// Bytes.
+    /// The size in bytes.
     pub size: u64,
 }
 
@@ -438,7 +438,7 @@ pub enum Notice {
     FlushDone {
         /// The inode.
         inode: InodeId,
-        /// The generation.
+        /// The file's generation that the message is about.
         generation: Generation,
         /// The file's content id after the flush.
         content: ContentId,
@@ -449,16 +449,18 @@ pub enum Notice {
         /// Number of bytes of the old content that belonged to the file when the new object was
         /// written.
         old_valid_bytes: u64,
-        /// End of the range whose primaries get the notice.
+        /// The file offset below which writes may have been granted. The primaries of all stripes
+        /// below it get this message.
         alloc_limit: u64,
     },
     /// A flush was given up.
     FlushAborted {
         /// The inode.
         inode: InodeId,
-        /// The generation.
+        /// The file's generation that the message is about.
         generation: Generation,
-        /// End of the range whose primaries get the notice.
+        /// The file offset below which writes may have been granted. The primaries of all stripes
+        /// below it get this message.
         alloc_limit: u64,
     },
     /// A truncate has changed the layout. When every primary has journaled the new layout, the
@@ -469,14 +471,16 @@ pub enum Notice {
         /// Once all primaries have acknowledged this message, the pending truncates up to this
         /// generation count as applied.
         generation: Generation,
-        /// End of the range whose primaries get the notice.
+        /// The file offset below which writes may have been granted. The primaries of all stripes
+        /// below it get this message.
         alloc_limit: u64,
     },
     /// The inode was deleted.
     Drop {
         /// The inode.
         inode: InodeId,
-        /// End of the range whose primaries get the notice.
+        /// The file offset below which writes may have been granted. The primaries of all stripes
+        /// below it get this message.
         alloc_limit: u64,
     },
     /// A session with a write grant has expired. The primaries seal this generation to refuse late
@@ -484,9 +488,10 @@ pub enum Notice {
     Fence {
         /// The inode.
         inode: InodeId,
-        /// The generation.
+        /// The file's generation that the message is about.
         generation: Generation,
-        /// End of the range whose primaries get the notice.
+        /// The file offset below which writes may have been granted. The primaries of all stripes
+        /// below it get this message.
         alloc_limit: u64,
     },
 }

@@ -61,7 +61,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub enum Request {
     /// A change of the namespace, which takes effect exactly once even if the client retries.
     Mutate {
-        /// The session.
+        /// The client's session.
         session: SessionId,
         /// The request's sequence number, unique in the session. A retry has the same number.
         sequence: Sequence,
@@ -161,7 +161,7 @@ impl SessionCall {
 pub enum SessionReply {
     /// The session and how long it lives without renewal, in ms.
     Opened {
-        /// The session.
+        /// The client's session.
         session: SessionId,
         /// How long the session lives without renewal, in ms.
         ttl_ms: u64,

@@ -33,13 +33,13 @@ pub enum NodeCall {
         /// process of the same node.
         boot: u128,
     },
-    /// Renews the leases of all groups of the node. Reply `Lease`.
+    /// Renews the leases of all placement groups of the node. Reply `Lease`.
     Heartbeat {
-        /// The node.
+        /// The data node.
         node: NodeId,
         /// The random id of the node's process, as in `Register`.
         boot: u128,
-        /// Version of the map that all cores of the node use (acknowledges that map).
+        /// Version of the cluster map that all cores of the node use (acknowledges that map).
         map_version: MapVersion,
         /// The counters of each core of the node.
         stats: Vec<CoreStats>,
@@ -70,7 +70,7 @@ pub enum NodeReply {
     Registered {
         /// The id of the registered node.
         node: NodeId,
-        /// The map.
+        /// The cluster map.
         map: ClusterMap,
         /// JSON of the S3 configuration, so that only the metadata plane has to be configured.
         /// It may have credentials.
@@ -81,7 +81,7 @@ pub enum NodeReply {
     Lease {
         /// Duration in ms.
         lease_ms: u64,
-        /// The map, if newer than the node's.
+        /// The cluster map, if newer than the node's.
         map: Option<ClusterMap>,
         /// Whether the node's process must stop, because a newer process replaced it or the node
         /// was removed.

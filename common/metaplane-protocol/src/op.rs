@@ -32,15 +32,15 @@ pub enum Op {
     /// Creates a regular file and opens it for writing. If it exists: `Exists` when `exclusive`,
     /// else it is opened with `mode`. Reply [`OpReply::Opened`].
     Create {
-        /// Directory.
+        /// The directory.
         parent: InodeId,
-        /// Name.
+        /// The name in the directory.
         name: Name,
         /// Permission bits.
         mode: u32,
-        /// Owner.
+        /// The owner's user id.
         uid: u32,
-        /// Group.
+        /// The owning group's id.
         gid: u32,
         /// O_EXCL.
         exclusive: bool,
@@ -79,30 +79,30 @@ pub enum Op {
     },
     /// Creates a directory. Reply [`OpReply::Attr`].
     Mkdir {
-        /// Directory.
+        /// The directory.
         parent: InodeId,
-        /// Name.
+        /// The name in the directory.
         name: Name,
         /// Permission bits.
         mode: u32,
-        /// Owner.
+        /// The owner's user id.
         uid: u32,
-        /// Group.
+        /// The owning group's id.
         gid: u32,
     },
     /// Removes a file or symbolic link; an open file stays until it is closed. Reply
     /// [`OpReply::Done`].
     Unlink {
-        /// Directory.
+        /// The directory.
         parent: InodeId,
-        /// Name.
+        /// The name in the directory.
         name: Name,
     },
     /// Removes an empty directory. Reply [`OpReply::Done`].
     Rmdir {
-        /// Directory.
+        /// The directory.
         parent: InodeId,
-        /// Name.
+        /// The name in the directory.
         name: Name,
     },
     /// Renames a file or directory. An existing target is removed in the same log entry, which also
@@ -146,7 +146,7 @@ pub enum Op {
     /// conflicts: `Again` with `wait`, else [`FsError::Locked`](crate::FsError::Locked). Reply
     /// [`OpReply::Done`].
     Lock {
-        /// File.
+        /// The file.
         inode: InodeId,
         /// The client's number for the open file description through which the owner locks. A
         /// session never reuses such a number.
@@ -182,9 +182,9 @@ pub enum Op {
     /// Makes a symbolic link, a named pipe, a socket or a device ([`FileKind::is_inline`]). Reply
     /// [`OpReply::Attr`].
     Mknod {
-        /// Directory.
+        /// The directory.
         parent: InodeId,
-        /// Name.
+        /// The name in the directory.
         name: Name,
         /// The kind of inode to create.
         kind: FileKind,
@@ -192,9 +192,9 @@ pub enum Op {
         content: Vec<u8>,
         /// Permission bits.
         mode: u32,
-        /// Owner.
+        /// The owner's user id.
         uid: u32,
-        /// Group.
+        /// The owning group's id.
         gid: u32,
     },
     /// Takes a file's append lock, so that only this session appends (docs/change/PROTOCOL.md,
@@ -241,23 +241,23 @@ pub enum Op {
     /// Creates a directory like [`Op::Mkdir`], but without a marker object in S3
     /// (docs/change/PROTOCOL-GATEWAY.md, R127).
     Imply {
-        /// Directory.
+        /// The directory.
         parent: InodeId,
-        /// Name.
+        /// The name in the directory.
         name: Name,
         /// Permission bits.
         mode: u32,
-        /// Owner.
+        /// The owner's user id.
         uid: u32,
-        /// Group.
+        /// The owning group's id.
         gid: u32,
     },
     /// Removes a name as S3's DELETE does: the parent directory gets no marker object in S3. Reply
     /// [`OpReply::Done`].
     Delete {
-        /// Directory.
+        /// The directory.
         parent: InodeId,
-        /// Name.
+        /// The name in the directory.
         name: Name,
         /// The kind of inode that the name must refer to.
         what: Deleted,
@@ -275,7 +275,7 @@ pub enum Op {
     /// Unlocks the ranges that the session's owners have locked through an open file (R74). Reply
     /// [`OpReply::Done`].
     ReleaseLocks {
-        /// File.
+        /// The file.
         inode: InodeId,
         /// The client's number for the open file description, as in [`Op::Lock`].
         file: u64,
@@ -300,15 +300,15 @@ pub enum Replace {
 pub struct Publish {
     /// What the file may replace.
     pub replace: Replace,
-    /// Directory.
+    /// The directory.
     pub parent: InodeId,
-    /// Name.
+    /// The name in the directory.
     pub name: Name,
     /// Permission bits.
     pub mode: u32,
-    /// Owner.
+    /// The owner's user id.
     pub uid: u32,
-    /// Group.
+    /// The owning group's id.
     pub gid: u32,
     /// Where the file's bytes are.
     pub source: Source,
@@ -389,7 +389,7 @@ pub struct Opened {
 /// the grants in it and makes this reply.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum OpReply {
-    /// Done.
+    /// The request succeeded, and has no further result.
     Done,
     /// The inode after the change.
     Attr(Attr),

@@ -42,8 +42,8 @@ pub fn spread(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMap<PgId, CoreRef> 
         }
         let free = room.into_iter().flat_map(|(core, room)| std::iter::repeat_n(core, room));
         for ((pg, now), to) in surplus.into_iter().zip(free) {
-            // Within one node the group stays on its core, because a move between the node's cores
-            // would need a flush.
+            // Within one node the placement group stays on its core, because a move between the
+            // node's cores would need a flush.
             placed.insert(pg, now.filter(|now| now.node == to.node).unwrap_or(to));
         }
     }
@@ -90,7 +90,8 @@ fn score(pg: PgId, member: CoreRef, weight: f64) -> f64 {
     -weight / u.ln()
 }
 
-/// The core with the best score for a group; `None` without nodes. Nodes count by capacity.
+/// The core with the best score for a placement group; `None` without nodes. Nodes count by
+/// capacity.
 fn primary_of(pg: PgId, nodes: &[&NodeInfo]) -> Option<CoreRef> {
     let mut best: Option<(f64, CoreRef)> = None;
     for node in nodes {

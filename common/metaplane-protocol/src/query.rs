@@ -22,15 +22,16 @@ pub enum Query {
     /// Looks up a name in a directory. If the directory isn't completely listed, the leader asks S3
     /// first. Reply [`QueryReply::Attr`].
     Lookup {
-        /// Directory.
+        /// The directory.
         parent: InodeId,
-        /// Name.
+        /// The name in the directory.
         name: Name,
         /// How many following entries to prefetch, at most [`AHEAD_MAX`]. If not 0, the reply may
         /// be a [`QueryReply::LeasedPage`] with the entry and some of those after it.
         ahead: u32,
     },
-    /// Looks up a path from the root; doesn't follow symbolic links. Reply [`QueryReply::Attr`].
+    /// Looks up a path from the root directory; doesn't follow symbolic links. Reply
+    /// [`QueryReply::Attr`].
     Resolve {
         /// The names that make up the path.
         path: Vec<Name>,
@@ -40,11 +41,11 @@ pub enum Query {
     /// Reads a page of a directory's entries in name order, with their attributes. Reply
     /// [`QueryReply::Page`].
     ReadDir {
-        /// Directory.
+        /// The directory.
         inode: InodeId,
-        /// Starts after this name; empty: from the start.
+        /// The page starts after this name. An empty name gives the first page.
         after: Name,
-        /// At most this many (and [`PAGE_ENTRIES_MAX`]).
+        /// Maximum number of entries in the page. Capped at [`PAGE_ENTRIES_MAX`].
         limit: u32,
     },
     /// Reads the target of a symbolic link. Reply [`QueryReply::Link`].
@@ -85,9 +86,9 @@ pub enum Query {
     /// directory entry. If the file can't be opened under a lease, the reply is that of
     /// [`Query::Lookup`].
     FetchName {
-        /// Directory.
+        /// The directory.
         parent: InodeId,
-        /// Name.
+        /// The name in the directory.
         name: Name,
     },
     /// All jobs, oldest first ([`crate::job`]). Reply [`QueryReply::Jobs`].
@@ -95,11 +96,11 @@ pub enum Query {
     /// Reads a page of a directory like [`Query::ReadDir`], but sends no HEAD requests to S3. So
     /// entries may lack attributes ([`KnownPart`]).
     ReadNames {
-        /// Directory.
+        /// The directory.
         inode: InodeId,
-        /// Starts after this name; empty: from the start.
+        /// The page starts after this name. An empty name gives the first page.
         after: Name,
-        /// At most this many (and [`PAGE_ENTRIES_MAX`]).
+        /// Maximum number of entries in the page. Capped at [`PAGE_ENTRIES_MAX`].
         limit: u32,
     },
     /// Asks what the caller's token allows now. An operator may instead pass the claims of another
@@ -162,9 +163,9 @@ pub enum KnownPart {
 /// An entry of a directory page.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct DirEntry {
-    /// Name.
+    /// The name in the directory.
     pub name: Name,
-    /// Attributes.
+    /// The inode's attributes.
     pub attr: Attr,
     /// Which of the attributes are certain, and not just defaults.
     pub known: KnownPart,
@@ -173,7 +174,7 @@ pub struct DirEntry {
 /// Replies to [`Query`]s.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum QueryReply {
-    /// Attributes.
+    /// The inode's attributes.
     Attr(Attr),
     /// Attributes with a lease for the client's cache. After [`Query::Lookup`] the lease also
     /// covers the entry; `None`: no such entry.
@@ -192,7 +193,7 @@ pub enum QueryReply {
     LeasedPage(LeasedPage),
     /// Target of a link.
     Link(Vec<u8>),
-    /// The map; `None`: the caller's version is current.
+    /// The cluster map; `None`: the caller's version is current.
     Map(Option<ClusterMap>),
     /// Space and counts.
     StatFs(StatFs),
@@ -233,7 +234,7 @@ pub struct LeasedPage {
 /// A file with an open lease: the client may open it for reading without a handle.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct LeasedFile {
-    /// Attributes.
+    /// The inode's attributes.
     pub attr: Attr,
     /// The grant to read the file from data nodes.
     pub grant: SignedGrant,

@@ -21,7 +21,7 @@ pub const JOBS_PATH: &str = ".ebb/jobs";
 pub struct Allowed {
     /// The volume's id.
     pub id: VolumeId,
-    /// From the root, without a slash at either end.
+    /// The volume's path from the root directory, without a slash at either end.
     pub path: String,
     /// What the token may do in the volume.
     pub right: Right,

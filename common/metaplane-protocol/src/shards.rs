@@ -25,37 +25,37 @@ use ebb_dataplane_protocol::{
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Maximum number of shards.
+/// Maximum number of metadata shards.
 pub const SHARDS_MAX: u8 = 64;
 
 /// The bit position, within a handle id, of the number of the metadata shard that issued the
 /// handle.
 pub const HANDLE_SHARD_SHIFT: u32 = 56;
 
-/// A shard's number, and how many shards there are.
+/// A metadata shard's number, and how many shards there are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Shard {
-    /// This shard's number, below `count`.
+    /// This metadata shard's number, below `count`.
     pub own: u8,
-    /// Number of shards.
+    /// Number of metadata shards.
     pub count: u8,
 }
 
 impl Shard {
-    /// The shard of a cluster that has only one.
+    /// The metadata shard of a cluster that has only one.
     pub const ONLY: Self = Self { own: 0, count: 1 };
 
-    /// Whether there are other shards.
+    /// Whether there are other metadata shards.
     pub const fn has_others(self) -> bool {
         self.count > 1
     }
-    /// Whether this is shard 0, from which the other shards copy the cluster map and the user
-    /// table.
+    /// Whether this is metadata shard 0, from which the other shards copy the cluster map and the
+    /// user table.
     pub const fn is_first(self) -> bool {
         self.own == 0
     }
-    /// Whether this shard knows only some of the inode's entries. That is true only of the root
-    /// directory, and only if there are several shards.
+    /// Whether this metadata shard knows only some of the inode's entries. That is true only of the
+    /// root directory, and only if there are several shards.
     pub const fn has_part_of(self, inode: InodeId) -> bool {
         self.has_others() && inode.0 == InodeId::ROOT.0
     }
@@ -63,37 +63,37 @@ impl Shard {
     pub fn others(self) -> impl Iterator<Item = u8> {
         (0..self.count).filter(move |s| *s != self.own)
     }
-    /// The error that names the responsible shard.
+    /// The error that names the responsible metadata shard.
     pub const fn elsewhere(self, shard: u8) -> FsError {
         FsError::Elsewhere { shard, count: self.count }
     }
 }
 
-/// The shard of a name in the root, and of all that is below the name. Each shard gets a score from
-/// a hash of name and shard, and the highest score wins (rendezvous hashing: Thaler and
-/// Ravishankar, 1998). So a change of the number of shards moves as few names as possible. The
-/// name's hash is FNV-1a.
+/// The metadata shard of a name in the root directory, and of all that is below the name. Each
+/// shard gets a score from a hash of name and shard, and the highest score wins (rendezvous
+/// hashing: Thaler and Ravishankar, 1998). So a change of the number of shards moves as few names
+/// as possible. The name's hash is FNV-1a.
 pub fn of_name(name: &[u8], count: u8) -> u8 {
     let hash = |h: u64, byte: &u8| (h ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     let name = name.iter().fold(0xcbf2_9ce4_8422_2325, hash);
     (0..count).max_by_key(|shard| mix(name ^ mix(u64::from(*shard)))).unwrap_or(0)
 }
 
-/// The shard in which an inode was made.
+/// The metadata shard in which an inode was made.
 pub const fn of_inode(inode: InodeId, count: u8) -> u8 {
     let shard = (inode.origin() & 0xff) as u8;
-    // In a cluster with one shard these bits may hold any value, so a value out of range means
-    // shard 0.
+    // In a cluster with one metadata shard these bits may hold any value, so a value out of range
+    // means shard 0.
     if inode.0 == InodeId::ROOT.0 || shard >= count { 0 } else { shard }
 }
 
-/// The shard in which a handle was made.
+/// The metadata shard in which a handle was made.
 pub const fn of_handle(handle: HandleId, count: u8) -> u8 {
     let shard = (handle.0 >> HANDLE_SHARD_SHIFT) as u8;
     if shard >= count { 0 } else { shard }
 }
 
-/// The only shard that may change the object at a key of the bucket.
+/// The only metadata shard that may change the object at a key of the bucket.
 pub fn of_key(key: &str, count: u8) -> u8 {
     match key.strip_prefix(".ebb/") {
         Some(own) => {
@@ -103,16 +103,16 @@ pub fn of_key(key: &str, count: u8) -> u8 {
     }
 }
 
-/// Returns the shard that is responsible for a name in a directory. The result is outdated if the
-/// directory was renamed into another shard.
+/// Returns the metadata shard that is responsible for a name in a directory. The result is outdated
+/// if the directory was renamed into another shard.
 pub fn of_place(dir: InodeId, name: &[u8], count: u8) -> u8 {
     if dir == InodeId::ROOT { of_name(name, count) } else { of_inode(dir, count) }
 }
 
-/// The shard that an operation is sent to first.
+/// The metadata shard that an operation is sent to first.
 pub fn of_op(op: &Op, count: u8) -> u8 {
     let t = op.touches();
-    // The added name comes first, because the shard of the new name carries out a rename.
+    // The added name comes first, because the metadata shard of the new name carries out a rename.
     match (t.adds.or(t.removes), t.handle, t.inode) {
         (Some(place), ..) => of_place(place.dir, place.name, count),
         (None, Some(handle), _) => of_handle(handle, count),
@@ -137,7 +137,8 @@ pub fn split(op: &Op, count: u8) -> Option<Vec<Op>> {
         Op::Release { handles } => {
             Some(parts(handles, |h| of_handle(h, count), |handles| Op::Release { handles }))
         }
-        // No wildcard: a new operation with a list must not go to the shard of its first item.
+        // No wildcard: a new operation with a list must not go to the metadata shard of its first
+        // item.
         Op::Create { .. } | Op::Mkdir { .. } | Op::Mknod { .. } => None,
         Op::Link { .. } | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename { .. } => None,
         Op::Open { .. } | Op::Append { .. } | Op::Regrant { .. } => None,
@@ -146,7 +147,7 @@ pub fn split(op: &Op, count: u8) -> Option<Vec<Op>> {
         Op::ReleaseLocks { .. } => None,
         Op::Imply { .. } | Op::Delete { .. } | Op::Cancel { .. } => None,
         Op::BeginJob { .. } | Op::HoldJob { .. } | Op::EndJob { .. } => None,
-        // The client has put the changes of only one shard into a batch.
+        // The client has put the changes of only one metadata shard into a batch.
         Op::Batch(_) => None,
     }
 }
@@ -194,19 +195,19 @@ pub const fn elsewhere(response: &Response) -> Option<(u8, u8)> {
     }
 }
 
-/// Requests of metadata servers to other shards; role `Meta` only.
+/// Requests of metadata servers to other metadata shards; role `Meta` only.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum ShardCall {
     /// Asks the first shard for the state that the other shards copy. The arguments are the
     /// caller's versions of the cluster map and the user table. If both are current, the reply is
     /// delayed for a while. Reply `Followed`.
     Follow(MapVersion, u64),
-    /// Asks for the bytes and names of each volume in the shard. Reply `Uses`.
+    /// Asks for the bytes and names of each volume in the metadata shard. Reply `Uses`.
     Uses,
-    /// Asks for the shard's lines of the bill that may not be stored in the bucket yet. Reply
-    /// `Hours`.
+    /// Asks for the metadata shard's lines of the bill that may not be stored in the bucket yet.
+    /// Reply `Hours`.
     Hours,
-    /// Stores the shard's part of the bill in the bucket. Reply `Done`.
+    /// Stores the metadata shard's part of the bill in the bucket. Reply `Done`.
     StoreHours,
     /// Checks that no file has hard links both inside and outside of the directory with this path,
     /// and fails otherwise. Reply `Done`.
@@ -220,22 +221,22 @@ pub enum ShardCall {
     /// Asks the first shard to register the still empty Raft group with this name as the shard with
     /// this number (PROTOCOL R68). Reply `Done`.
     Found(u8, String),
-    /// Lists the Raft voters of the shard. Reply `Voters`.
+    /// Lists the Raft voters of the metadata shard. Reply `Voters`.
     Voters,
-    /// Adds the metadata server with this id and address as a Raft voter of the shard. Reply
-    /// `Done`.
+    /// Adds the metadata server with this id and address as a Raft voter of the metadata shard.
+    /// Reply `Done`.
     AddVoter(u64, String),
-    /// Removes the Raft voter with this id from the shard. Reply `Done`.
+    /// Removes the Raft voter with this id from the metadata shard. Reply `Done`.
     RemoveVoter(u64),
-    /// Asks the voter with this id to become the shard's leader. Reply `Done`, whether or not it
-    /// becomes the leader.
+    /// Asks the voter with this id to become the metadata shard's leader. Reply `Done`, whether or
+    /// not it becomes the leader.
     TransferLeadership(u64),
-    /// Asks for the number of commands that the shard's state machine has applied, including all
-    /// requests answered so far. Reply `Number`.
+    /// Asks for the number of commands that the metadata shard's state machine has applied,
+    /// including all requests answered so far. Reply `Number`.
     Sequence,
     /// Asks which of these placement groups must wait for a lost member, because the member may
-    /// have the only copy of data. Each group comes with the shard's count of applied commands when
-    /// the member's lease ended. Reply `Groups`.
+    /// have the only copy of data. Each group comes with the metadata shard's count of applied
+    /// commands when the member's lease ended. Reply `Groups`.
     Held(Vec<(PgId, u64)>),
     /// Stores inodes in S3. Reply `Number`: how many failed.
     Flush(Vec<InodeId>),
@@ -243,8 +244,8 @@ pub enum ShardCall {
     /// Reply `Number`: how many failed.
     Spill(Vec<InodeId>),
     /// Gives up the files of jobs that only a lost node had (R91). The arguments are the node, the
-    /// shard's count of applied commands when the node's lease ended, and the version of the
-    /// cluster map that lists the node's placement groups. Reply `Done`.
+    /// metadata shard's count of applied commands when the node's lease ended, and the version of
+    /// the cluster map that lists the node's placement groups. Reply `Done`.
     GiveUpJobFiles(NodeId, u64, MapVersion),
     /// Flushes an inode whose old object occupies an S3 key that another inode needs. With `true`,
     /// stores the inode under a temporary key. Reply `Number`: 0 if the inode was stored.
@@ -254,40 +255,41 @@ pub enum ShardCall {
     /// Reports the data that would be lost with an unreachable node. With `yes`, gives that data
     /// up. Reply `Abandoned`.
     Abandon {
-        /// The node.
+        /// The data node.
         node: NodeId,
-        /// The shard's count of applied commands when the node's lease ended.
+        /// The metadata shard's count of applied commands when the node's lease ended.
         cut_off: u64,
         /// The version of the cluster map that shows which placement groups only this node has. The
-        /// call waits until the shard has this version.
+        /// call waits until the metadata shard has this version.
         map: MapVersion,
         /// Whether to discard the data. If false, the call only reports what would be lost.
         yes: bool,
     },
-    /// Asks for the shard's statistics. Reply `Counts`.
+    /// Asks for the metadata shard's statistics. Reply `Counts`.
     Counts,
     /// Starts (`true`) or cancels the shutdown of the cluster. Reply `Done`.
     ShutDown(bool),
     /// Stores everything that is dirty. Reply `Number`: how much is left to do.
     Drain,
-    /// Prepares a rename to another shard: the first phase of a two-phase commit. Reply `Payload`.
+    /// Prepares a rename to another metadata shard: the first phase of a two-phase commit. Reply
+    /// `Payload`.
     Prepare(Prepare),
     /// Ends a prepared transaction: committed (`true`) or aborted. Reply `Done`.
     Finish(u128, bool),
-    /// Asks whether the shard has committed a rename transaction. If not, the shard will never
-    /// commit it. Reply `Decided`.
+    /// Asks whether the metadata shard has committed a rename transaction. If not, the shard will
+    /// never commit it. Reply `Decided`.
     Decide(u128),
-    /// Delivers messages from the outbox of the shard with this number. Reply `Done`.
+    /// Delivers messages from the outbox of the metadata shard with this number. Reply `Done`.
     Messages(u8, Vec<OutboxMessage>),
-    /// Recalls the open leases on files that have left this shard and were unlinked since (R95).
-    /// Reply `Inodes`: the files on which a session may still have an open lease.
+    /// Recalls the open leases on files that have left this metadata shard and were unlinked since
+    /// (R95). Reply `Inodes`: the files on which a session may still have an open lease.
     RecallOpenLeases(Vec<InodeId>),
-    /// Asks for the root directory's attributes, as they follow from this shard's entries in it, on
-    /// behalf of a client with a cache. Reply `Root`.
+    /// Asks for the root directory's attributes, as they follow from this metadata shard's entries
+    /// in it, on behalf of a client with a cache. Reply `Root`.
     Root(SessionId),
-    /// Reads a page of the root directory's entries that this shard has. Reply `Names`.
+    /// Reads a page of the root directory's entries that this metadata shard has. Reply `Names`.
     Names {
-        /// Starts after this name; empty: from the start.
+        /// The page starts after this name. An empty name gives the first page.
         after: Name,
         /// Maximum number of names.
         limit: u32,
@@ -300,9 +302,9 @@ pub enum ShardCall {
 /// repeats the message until the receiver has applied it (PROTOCOL R66).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct OutboxMessage {
-    /// The message's number, which rises with each message of the sending shard.
+    /// The message's number, which rises with each message of the sending metadata shard.
     pub number: u64,
-    /// The receiving shard.
+    /// The receiving metadata shard.
     pub to: u8,
     /// The event that the message reports.
     pub fact: Fact,
@@ -337,7 +339,7 @@ impl Fact {
     }
 }
 
-/// The state that the other shards copy from the first.
+/// The state that the other metadata shards copy from the first.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct Followed {
     /// The cluster map, if it is newer than the caller's.
@@ -359,9 +361,9 @@ pub struct Followed {
 /// Statistics of a metadata shard: its data and its pending work.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ShardCounts {
-    /// Known inodes, the shard's own root included.
+    /// Known inodes, the metadata shard's own root included.
     pub inodes: u64,
-    /// Total size of the shard's files, in bytes.
+    /// Total size of the metadata shard's files, in bytes.
     pub used_bytes: u64,
     /// Inodes that S3 does not hold yet.
     pub dirty_inodes: u64,
@@ -371,30 +373,31 @@ pub struct ShardCounts {
     pub pending_keys: u64,
     /// Files whose data was lost with an abandoned node.
     pub lost_files: u64,
-    /// Number of renames from other shards into this shard.
+    /// Number of renames from other metadata shards into this shard.
     pub renames: u64,
-    /// The counters of the shard's leader, by name.
+    /// The counters of the metadata shard's leader, by name.
     pub counters: Vec<(String, u64)>,
-    /// The voter id and the process id of the shard's leader.
+    /// The voter id and the process id of the metadata shard's leader.
     pub leader: (u64, u32),
-    /// Counters of the S3 requests of the leader's process, for all shards in that process.
+    /// Counters of the S3 requests of the leader's process, for all metadata shards in that
+    /// process.
     pub s3_requests: ebb_dataplane_protocol::stats::S3Requests,
     /// Recent duration of a sync of the leader's log, in ms.
     pub recent_sync_ms: u64,
-    /// Totals over the shard's jobs.
+    /// Totals over the metadata shard's jobs.
     pub jobs: JobTotals,
-    /// A flush of this shard needs data nodes, and there are none.
+    /// A flush of this metadata shard needs data nodes, and there are none.
     pub wake_wanted: bool,
-    /// The shard's changes that are overdue for S3, and its conflicts with other writers.
+    /// The metadata shard's changes that are overdue for S3, and its conflicts with other writers.
     pub unstored: Unstored,
-    /// The shard's warnings for operators.
+    /// The metadata shard's warnings for operators.
     pub warnings: Vec<String>,
 }
 
 /// Replies to [`ShardCall`]s.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum ShardReply {
-    /// Done.
+    /// The request succeeded, and has no further result.
     Done,
     /// A number, whose meaning the call's documentation gives.
     Number(u64),
@@ -404,7 +407,7 @@ pub enum ShardReply {
     Session(Option<(u128, String, Option<Holder>)>),
     /// A part of the bill.
     Hours(crate::bill::Hours),
-    /// The usage of each volume in the shard.
+    /// The usage of each volume in the metadata shard.
     Uses(Vec<VolumeUse>),
     /// The sessions that have ended.
     Sessions(Vec<SessionId>),
@@ -415,19 +418,19 @@ pub enum ShardReply {
     /// The placement groups that must wait for a lost member.
     Groups(Vec<PgId>),
     /// For each pair in the call: whether the inode is dirty in the placement group, and whether
-    /// the shard knows the inode at all.
+    /// the metadata shard knows the inode at all.
     Dirty(Vec<(bool, bool)>),
     /// What was lost by giving up a data node, or what would be lost.
     Abandoned(AbandonReport),
-    /// The shard's statistics.
+    /// The metadata shard's statistics.
     Counts(ShardCounts),
-    /// The encoded records of all inodes that a prepared rename moves to the other shard.
+    /// The encoded records of all inodes that a prepared rename moves to the other metadata shard.
     Payload(Vec<u8>),
     /// Whether the transaction was committed.
     Decided(bool),
-    /// The root's attributes.
+    /// The root directory's attributes.
     Root(Attr, Option<Lease>),
-    /// A page of the root's names.
+    /// A page of the root directory's names.
     Names {
         /// The entries, in name order.
         entries: Vec<DirEntry>,

@@ -135,7 +135,7 @@ pub struct User {
 pub struct Volume {
     /// The volume's id, which is never reused.
     pub id: VolumeId,
-    /// From the root, without a slash at either end.
+    /// The volume's path from the root directory, without a slash at either end.
     pub path: String,
     /// The user who pays for the volume, and may write in it. [`UserId::OPERATOR`]: no user owns
     /// the volume.
@@ -155,7 +155,8 @@ impl Volume {
     }
 }
 
-/// Whether `path` is `dir`, or below it. Paths have no slash at either end; the root's is empty.
+/// Whether `path` is `dir`, or below it. Paths have no slash at either end; the root directory's is
+/// empty.
 pub fn is_within(path: &str, dir: &str) -> bool {
     let rest = path.strip_prefix(dir);
     dir.is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
@@ -411,7 +412,7 @@ impl UserTable {
 /// A volume with the names of its users, and how much of it is used.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
 pub struct VolumeStatus {
-    /// From the root, without a slash at either end.
+    /// The volume's path from the root directory, without a slash at either end.
     pub path: String,
     /// The owner's name.
     pub owner: Option<String>,
@@ -433,9 +434,9 @@ pub struct VolumeStatus {
 pub struct VolumeUse {
     /// The volume.
     pub id: VolumeId,
-    /// Total size of the volume's files in this shard, in bytes.
+    /// Total size of the volume's files in this metadata shard, in bytes.
     pub bytes: u64,
-    /// Number of the volume's directory entries in this shard.
+    /// Number of the volume's directory entries in this metadata shard.
     pub names: u64,
     /// Whether `bytes` and `names` are final. If false, the volume's files are still being counted.
     pub counted: bool,

@@ -10,7 +10,7 @@ pub enum RpcError {
     /// The connection failed: no server listens at the address, or the network refuses.
     #[error("cannot connect to {address}: {source}")]
     Connect {
-        /// host:port
+        /// The server's address, as host:port.
         address: String,
         /// The cause.
         source: std::io::Error,
@@ -19,7 +19,7 @@ pub enum RpcError {
     /// address.
     #[error("{why}")]
     Unreachable {
-        /// host:port
+        /// The server's address, as host:port.
         address: String,
         /// The error with which the other task's attempt failed.
         why: String,
@@ -27,7 +27,7 @@ pub enum RpcError {
     /// The peer uses another protocol, or belongs to another cluster.
     #[error("{address} did not complete the handshake: {reason}")]
     Handshake {
-        /// host:port
+        /// The server's address, as host:port.
         address: String,
         /// Why the handshake failed.
         reason: String,
@@ -39,7 +39,7 @@ pub enum RpcError {
          `ebb down` and `ebb up`"
     )]
     WireVersion {
-        /// host:port
+        /// The server's address, as host:port.
         address: String,
         /// The peer's wire version.
         theirs: u8,
@@ -47,19 +47,19 @@ pub enum RpcError {
     /// The peer has another cluster key (I12).
     #[error("{address} has another cluster key: check --key-file, or the token")]
     WrongKey {
-        /// host:port
+        /// The server's address, as host:port.
         address: String,
     },
     /// The connection was closed. A request in flight may have taken effect.
     #[error("{address} closed the connection")]
     Closed {
-        /// host:port
+        /// The server's address, as host:port.
         address: String,
     },
     /// No reply before the timeout. The request may have taken effect.
     #[error("{address} did not reply within {ms} ms")]
     Timeout {
-        /// host:port
+        /// The server's address, as host:port.
         address: String,
         /// The timeout that has passed, in ms.
         ms: u64,
