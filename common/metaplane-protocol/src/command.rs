@@ -49,7 +49,7 @@ pub enum Command {
     Format {
         /// The cluster's id.
         cluster: ClusterId,
-        /// Number of placement groups, in the stored form of `PgCount`.
+        /// Number of placement groups in each pool.
         pg_count: u16,
         /// How often a cluster was started on this bucket. Part of every inode id.
         incarnation: Incarnation,
@@ -402,10 +402,9 @@ pub enum ShardCommand {
     /// Deletes the messages with these numbers from this metadata shard's outbox, because their
     /// receivers have applied them.
     MessagesTaken(Vec<u64>),
-    /// Records `error` as the reply to a client's rename between metadata shards, when the leader
-    /// found the error without this shard's state machine. If an earlier attempt of the same
-    /// request already has a recorded reply, that reply stays (PROTOCOL R70). Reply
-    /// [`CommandReply::Op`].
+    /// Records `error` as the reply to a client's request that the leader refuses without applying
+    /// it, so that a retry gets the same reply. If an earlier attempt of the request already has a
+    /// recorded reply, that reply stays (PROTOCOL R70). Reply [`CommandReply::Op`].
     Refuse {
         /// The client's session.
         session: SessionId,

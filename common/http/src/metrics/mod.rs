@@ -4,8 +4,8 @@
 //! the process serves. A scrape then takes this path:
 //!
 //! 1. `monitor.rs` accepts the request, and selects the reply by its path.
-//! 2. `process.rs` adds CPU time and memory to a [`MetricSet`]. The [`Watched`] adds the counters that
-//!    the process has anyway.
+//! 2. `process.rs` adds CPU time and memory to a [`MetricSet`]. The [`MetricsSource`] adds the
+//!    counters that the process has anyway.
 //! 3. If the process reports for the whole cluster, `cluster.rs` adds the metrics from the leader's
 //!    status.
 //! 4. The [`MetricSet`] is encoded as OpenMetrics text.
