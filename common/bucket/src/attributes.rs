@@ -15,14 +15,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{checksums::EBB_CRC, types::Metadata};
 
-const PERMISSIONS: &str = "file-permissions";
-const OWNER: &str = "file-owner";
-const GROUP: &str = "file-group";
-const MTIME: &str = "file-mtime";
-const ATIME: &str = "file-atime";
+const PERMISSIONS_ENTRY: &str = "file-permissions";
+const OWNER_ENTRY: &str = "file-owner";
+const GROUP_ENTRY: &str = "file-group";
+const MTIME_ENTRY: &str = "file-mtime";
+const ATIME_ENTRY: &str = "file-atime";
 /// The name of the object metadata entry that says which program wrote the object.
 pub const AGENT: &str = "user-agent";
-const AGENT_EBB: &str = "ebbtide";
+const EBB_USER_AGENT: &str = "ebbtide";
 /// The name of the object metadata entry that holds the [`EbbTag`].
 pub const EBB: &str = "ebb";
 /// The name of the object metadata entry that marks the objects of a hard-linked file as one file
@@ -35,8 +35,18 @@ pub const XATTRS: &str = "ebb-xattrs";
 /// The names of the object metadata entries that Ebbtide writes, in the order in which they are
 /// dropped if they don't all fit. The [`EbbTag`] is dropped last: without the tag, a lost reply can
 /// make Ebbtide take its own object for another writer's.
-pub const OURS: [&str; 10] =
-    [EBB_CRC, AGENT, ATIME, EBB_LINK, XATTRS, MTIME, GROUP, OWNER, PERMISSIONS, EBB];
+pub const OURS: [&str; 10] = [
+    EBB_CRC,
+    AGENT,
+    ATIME_ENTRY,
+    EBB_LINK,
+    XATTRS,
+    MTIME_ENTRY,
+    GROUP_ENTRY,
+    OWNER_ENTRY,
+    PERMISSIONS_ENTRY,
+    EBB,
+];
 
 const S_IFMT: u32 = 0o170000;
 const S_IFREG: u32 = 0o100000;
@@ -150,23 +160,23 @@ impl Attributes {
         let default = Self::default_for(key, fallback.mtime);
         found.permissions =
             if fallback.kind == found.kind { fallback.permissions } else { default.permissions };
-        if let Some(mode) = metadata.get(PERMISSIONS).and_then(|text| parse_mode(text)) {
+        if let Some(mode) = metadata.get(PERMISSIONS_ENTRY).and_then(|text| parse_mode(text)) {
             if found.kind == FileKind::File {
                 found.kind = FileKind::of_type_bits(mode);
             }
             found.permissions = mode & PERMISSION_BITS;
         }
-        if let Some(uid) = metadata.get(OWNER).and_then(|text| parse_id(text)) {
+        if let Some(uid) = metadata.get(OWNER_ENTRY).and_then(|text| parse_id(text)) {
             found.uid = uid;
         }
-        if let Some(gid) = metadata.get(GROUP).and_then(|text| parse_id(text)) {
+        if let Some(gid) = metadata.get(GROUP_ENTRY).and_then(|text| parse_id(text)) {
             found.gid = gid;
         }
-        if let Some(time) = metadata.get(MTIME).and_then(|text| parse_time(text)) {
+        if let Some(time) = metadata.get(MTIME_ENTRY).and_then(|text| parse_time(text)) {
             found.mtime = time;
             found.atime = time;
         }
-        if let Some(time) = metadata.get(ATIME).and_then(|text| parse_time(text)) {
+        if let Some(time) = metadata.get(ATIME_ENTRY).and_then(|text| parse_time(text)) {
             found.atime = time;
         }
         found
@@ -175,12 +185,12 @@ impl Attributes {
     /// Adds the attributes to an object's metadata.
     pub fn write_to(&self, metadata: &mut Metadata) {
         let mode = self.mode();
-        metadata.insert(PERMISSIONS.into(), format!("{mode:07o}"));
-        metadata.insert(OWNER.into(), self.uid.to_string());
-        metadata.insert(GROUP.into(), self.gid.to_string());
-        metadata.insert(MTIME.into(), self.mtime.to_string());
-        metadata.insert(ATIME.into(), self.atime.to_string());
-        metadata.insert(AGENT.into(), AGENT_EBB.into());
+        metadata.insert(PERMISSIONS_ENTRY.into(), format!("{mode:07o}"));
+        metadata.insert(OWNER_ENTRY.into(), self.uid.to_string());
+        metadata.insert(GROUP_ENTRY.into(), self.gid.to_string());
+        metadata.insert(MTIME_ENTRY.into(), self.mtime.to_string());
+        metadata.insert(ATIME_ENTRY.into(), self.atime.to_string());
+        metadata.insert(AGENT.into(), EBB_USER_AGENT.into());
     }
 
     pub fn to_metadata(&self) -> Metadata {

@@ -21,7 +21,7 @@ pub const UNIT_BYTES: u64 = 256 << 10;
 /// The name of the object metadata entry that holds the object's checksums.
 pub const EBB_CRC: &str = "ebb-crc";
 /// Version of the text format of an object's checksums.
-const VERSION: &str = "1";
+const CHECKSUMS_FORMAT_VERSION: &str = "1";
 
 /// The MD5 of a whole object, and the CRC-32C of each 256 KiB.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl Checksums {
     pub fn from_metadata(metadata: &Metadata, size: u64) -> Option<Self> {
         let mut fields = metadata.get(EBB_CRC)?.trim().split('.');
         let (version, md5, crcs) = (fields.next()?, fields.next()?, fields.next()?);
-        if version != VERSION || fields.next().is_some() {
+        if version != CHECKSUMS_FORMAT_VERSION || fields.next().is_some() {
             return None;
         }
         let bytes = base64::decode(crcs).ok()?;
@@ -62,7 +62,11 @@ impl Checksums {
             return;
         }
         let bytes: Vec<u8> = self.crcs.iter().flat_map(|crc| crc.to_be_bytes()).collect();
-        let text = format!("{VERSION}.{}.{}", base64::encode(self.md5), base64::encode(bytes));
+        let text = format!(
+            "{CHECKSUMS_FORMAT_VERSION}.{}.{}",
+            base64::encode(self.md5),
+            base64::encode(bytes)
+        );
         metadata.insert(EBB_CRC.to_owned(), text);
         if metadata_bytes(metadata) > METADATA_BYTES_MAX {
             metadata.remove(EBB_CRC);
@@ -88,38 +92,38 @@ impl Checksums {
 /// Computes the CRC-32C of each 256 KiB of an object while the bytes arrive.
 #[derive(Debug, Default)]
 pub(crate) struct Units {
-    done: Vec<u32>,
+    finished_crcs: Vec<u32>,
     crc: u32,
     /// Number of bytes in the current, incomplete unit of 256 KiB.
-    taken: u64,
+    current_unit_bytes: u64,
 }
 
 impl Units {
     fn take(&mut self, mut piece: &[u8]) {
         while !piece.is_empty() {
-            let left = usize::try_from(UNIT_BYTES - self.taken).unwrap_or(usize::MAX);
+            let left = usize::try_from(UNIT_BYTES - self.current_unit_bytes).unwrap_or(usize::MAX);
             let (now, later) = piece.split_at(piece.len().min(left));
             self.crc = crc32c::crc32c_append(self.crc, now);
-            self.taken += now.len() as u64;
-            if self.taken == UNIT_BYTES {
-                self.done.push(std::mem::take(&mut self.crc));
-                self.taken = 0;
+            self.current_unit_bytes += now.len() as u64;
+            if self.current_unit_bytes == UNIT_BYTES {
+                self.finished_crcs.push(std::mem::take(&mut self.crc));
+                self.current_unit_bytes = 0;
             }
             piece = later;
         }
     }
 
     fn end(mut self) -> Vec<u32> {
-        if self.taken > 0 {
-            self.done.push(self.crc);
+        if self.current_unit_bytes > 0 {
+            self.finished_crcs.push(self.crc);
         }
-        self.done
+        self.finished_crcs
     }
 }
 
 /// The result of verifying the body of a GET against the object's checksums.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum ChecksumVerdict {
     /// The bytes match all known checksums.
     Right,
     /// The bytes don't match checksums that certainly belong to this object.
@@ -127,12 +131,12 @@ pub(crate) enum Verdict {
     /// The bytes don't match the recorded checksums, but those checksums may be from an earlier
     /// version of the object. The number is a fingerprint of the received bytes: if two replies
     /// have the same fingerprint, S3 really holds these bytes.
-    Doubtful(u32),
+    Inconclusive(u32),
 }
 
 /// Compares the bytes of a reply with what is known about the object.
 #[derive(Debug)]
-pub(crate) enum Comparison {
+pub(crate) enum ChecksumVerifier {
     Nothing,
     /// Compares the MD5 of the whole object with the etag, which may or may not be an MD5.
     Whole {
@@ -149,7 +153,7 @@ pub(crate) enum Comparison {
     },
 }
 
-impl Comparison {
+impl ChecksumVerifier {
     /// Starts to verify a range of an object of `size` bytes against the checksums from the
     /// object's metadata.
     pub(crate) fn new(known: Checksums, etag: &Etag, range: &Range<u64>, size: u64) -> Self {
@@ -199,14 +203,14 @@ impl Comparison {
     }
 
     /// Finishes the comparison after the last byte, and returns whether the bytes match.
-    pub(crate) fn end(self) -> Verdict {
+    pub(crate) fn end(self) -> ChecksumVerdict {
         match self {
-            Self::Nothing => Verdict::Right,
+            Self::Nothing => ChecksumVerdict::Right,
             Self::Whole { md5, etag } => {
                 let found: [u8; 16] = md5.finalize().into();
                 match etag.as_str() == hex::encode(found) {
-                    true => Verdict::Right,
-                    false => Verdict::Doubtful(crc32c::crc32c(&found)),
+                    true => ChecksumVerdict::Right,
+                    false => ChecksumVerdict::Inconclusive(crc32c::crc32c(&found)),
                 }
             }
             Self::Units { found, known, is_certain, .. } => {
@@ -216,12 +220,12 @@ impl Comparison {
                     .zip(&known)
                     .all(|(found, known)| known.is_none_or(|crc| crc == *found))
                 {
-                    Verdict::Right
+                    ChecksumVerdict::Right
                 } else if is_certain {
-                    Verdict::Wrong
+                    ChecksumVerdict::Wrong
                 } else {
                     let bytes: Vec<u8> = found.iter().flat_map(|crc| crc.to_be_bytes()).collect();
-                    Verdict::Doubtful(crc32c::crc32c(&bytes))
+                    ChecksumVerdict::Inconclusive(crc32c::crc32c(&bytes))
                 }
             }
         }

@@ -96,7 +96,7 @@ pub enum EtagForm {
 /// The values of [`BucketConfig::sse`]: SSE-S3, SSE-KMS, and SSE-KMS with two layers.
 pub const ENCRYPTIONS: [&str; 3] = ["AES256", "aws:kms", "aws:kms:dsse"];
 /// Storage classes whose objects cannot be read immediately; new objects must be readable.
-pub(crate) const ARCHIVES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"];
+pub(crate) const ARCHIVE_STORAGE_CLASSES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"];
 
 /// Timeouts of a call, in ms.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -215,7 +215,9 @@ impl BucketConfig {
         if self.sse_kms_key_id.is_some() && !sse.is_some_and(|sse| sse.starts_with("aws:kms")) {
             return Err("a KMS key needs sse aws:kms".into());
         }
-        if let Some(class) = self.storage_class.as_deref().filter(|c| ARCHIVES.contains(c)) {
+        if let Some(class) =
+            self.storage_class.as_deref().filter(|c| ARCHIVE_STORAGE_CLASSES.contains(c))
+        {
             return Err(format!(
                 "objects of the storage class {class} can't be read without a restore: use \
                  GLACIER_IR, or a lifecycle rule"

@@ -1,7 +1,7 @@
 //! The Content-Type of a new object, from its name, as other upload tools choose it.
 
 /// Types (registered with IANA, or in common use) and the file extensions for them.
-const TYPES: &[(&str, &str)] = &[
+const EXTENSIONS_BY_MIME_TYPE: &[(&str, &str)] = &[
     ("application/epub+zip", "epub"),
     ("application/gzip", "gz tgz"),
     ("application/java-archive", "jar"),
@@ -83,7 +83,7 @@ pub fn content_type(key: &str) -> Option<&'static str> {
     let ending = ending.to_ascii_lowercase();
     let known = |(_, endings): &&(&str, &str)| endings.split(' ').any(|known| known == ending);
     // A name such as `.json` has no extension: a leading dot only hides the file.
-    TYPES.iter().find(known).filter(|_| !stem.is_empty()).map(|(name, _)| *name)
+    EXTENSIONS_BY_MIME_TYPE.iter().find(known).filter(|_| !stem.is_empty()).map(|(name, _)| *name)
 }
 
 #[cfg(test)]
@@ -103,7 +103,8 @@ mod tests {
         ] {
             assert_eq!(content_type(key), wanted, "{key}");
         }
-        let mut endings: Vec<_> = TYPES.iter().flat_map(|(_, e)| e.split(' ')).collect();
+        let mut endings: Vec<_> =
+            EXTENSIONS_BY_MIME_TYPE.iter().flat_map(|(_, e)| e.split(' ')).collect();
         let all = endings.len();
         endings.sort_unstable();
         endings.dedup();

@@ -106,9 +106,10 @@ impl Conditions {
 /// the server accepts.
 #[boxed]
 pub async fn probe(bucket: &Bucket, who: &str) -> Result<Conditions, S3Error> {
-    let (mut form, mut found) = (EtagForm::Quoted, test(bucket, who, EtagForm::Quoted).await?);
+    let (mut form, mut found) =
+        (EtagForm::Quoted, test_with_etag_form(bucket, who, EtagForm::Quoted).await?);
     if !(found.put_if_match && found.complete_if_match) {
-        let bare = test(bucket, who, EtagForm::Bare).await?;
+        let bare = test_with_etag_form(bucket, who, EtagForm::Bare).await?;
         if bare.missing().len() < found.missing().len() {
             (form, found) = (EtagForm::Bare, bare);
         }
@@ -118,7 +119,11 @@ pub async fn probe(bucket: &Bucket, who: &str) -> Result<Conditions, S3Error> {
 }
 
 /// Tests every condition with one form of `If-Match`.
-async fn test(bucket: &Bucket, who: &str, form: EtagForm) -> Result<Conditions, S3Error> {
+async fn test_with_etag_form(
+    bucket: &Bucket,
+    who: &str,
+    form: EtagForm,
+) -> Result<Conditions, S3Error> {
     let (bucket, mut random) = (&bucket.probing(form), [0u8; 8]);
     getrandom::fill(&mut random).map_err(|e| {
         let text = format!("no random bytes for a test key: {e}");
@@ -128,8 +133,8 @@ async fn test(bucket: &Bucket, who: &str, form: EtagForm) -> Result<Conditions, 
     let delete_denied = is_denied(bucket.delete(&format!("{folder}delete"), None).await)?;
     let folder = if delete_denied { format!("{PROBE_PREFIX}{who}/") } else { folder };
     let run = Probe { bucket, folder, delete_denied, abort_denied: AtomicBool::new(false) };
-    let found = run.all().await;
-    let swept = run.sweep().await;
+    let found = run.run_all_tests().await;
+    let swept = run.delete_test_objects().await;
     let found = found?;
     swept?;
     Ok(found)
@@ -151,13 +156,13 @@ fn is_denied(reply: Result<(), S3Error>) -> Result<bool, S3Error> {
 }
 
 /// An etag that no test object has.
-fn wrong() -> Etag {
+fn unmatched_etag() -> Etag {
     Etag::new("00000000000000000000000000000000")
 }
 
 /// Whether the server refused a test request because of its condition. Errors that are unrelated to
 /// the condition are returned.
-fn refused<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
+fn was_refused<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
     match reply {
         Ok(_) => Ok(false),
         Err(e) => match e.kind {
@@ -171,7 +176,7 @@ fn refused<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
 
 /// Whether the server carried out a test request. Also `false` if the server doesn't support the
 /// request.
-fn worked<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
+fn was_carried_out<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
     match reply {
         Ok(_) => Ok(true),
         Err(e) => match e.kind {
@@ -190,13 +195,13 @@ impl Probe<'_> {
     }
 
     /// Stores a new test object under `name`, and returns its etag.
-    async fn fresh(&self, name: &str) -> Result<Etag, S3Error> {
+    async fn put_test_object(&self, name: &str) -> Result<Etag, S3Error> {
         let body = Bytes::from(format!("probe of {name}"));
         self.bucket.put(&self.key(name), body, &Metadata::new(), &Condition::None).await
     }
 
     /// Whether the test object `name` still exists with this etag.
-    async fn is_still(&self, name: &str, etag: &Etag) -> Result<bool, S3Error> {
+    async fn still_has_etag(&self, name: &str, etag: &Etag) -> Result<bool, S3Error> {
         match self.bucket.head(&self.key(name)).await {
             Ok(info) => Ok(info.etag == *etag),
             Err(e) if e.is_not_found() => Ok(false),
@@ -206,21 +211,21 @@ impl Probe<'_> {
 
     /// Tests a condition of PUT: the server must refuse a PUT with the false condition `bad`. If
     /// `good` is set, the server must also accept a PUT with a true If-Match.
-    async fn put(&self, name: &str, bad: Condition, good: bool) -> Result<bool, S3Error> {
-        let etag = self.fresh(name).await?;
+    async fn test_put(&self, name: &str, bad: Condition, good: bool) -> Result<bool, S3Error> {
+        let etag = self.put_test_object(name).await?;
         let (key, none) = (self.key(name), Metadata::new());
         let other = Bytes::from_static(b"another body");
-        let no = refused(self.bucket.put(&key, other.clone(), &none, &bad).await)?;
-        if !no || !self.is_still(name, &etag).await? {
+        let no = was_refused(self.bucket.put(&key, other.clone(), &none, &bad).await)?;
+        if !no || !self.still_has_etag(name, &etag).await? {
             return Ok(false);
         }
         if !good {
             return Ok(true);
         }
-        worked(self.bucket.put(&key, other, &none, &Condition::IfMatch(etag)).await)
+        was_carried_out(self.bucket.put(&key, other, &none, &Condition::IfMatch(etag)).await)
     }
 
-    async fn upload(&self, name: &str) -> Result<(UploadId, Vec<Part>), S3Error> {
+    async fn start_upload(&self, name: &str) -> Result<(UploadId, Vec<Part>), S3Error> {
         let key = self.key(name);
         let upload = self.bucket.create_multipart(&key, &Metadata::new()).await?;
         let body = Bytes::from_static(b"the only part");
@@ -230,65 +235,78 @@ impl Probe<'_> {
 
     /// Aborts a test's multipart upload. If the credentials may not abort uploads, completes the
     /// upload instead.
-    async fn end(&self, key: &str, upload: &UploadId, parts: &[Part]) -> Result<(), S3Error> {
+    async fn end_upload(
+        &self,
+        key: &str,
+        upload: &UploadId,
+        parts: &[Part],
+    ) -> Result<(), S3Error> {
         if is_denied(self.bucket.abort_multipart(key, upload).await)? {
             self.abort_denied.store(true, Ordering::Relaxed);
-            worked(self.bucket.complete_multipart(key, upload, parts, &Condition::None).await)?;
+            was_carried_out(
+                self.bucket.complete_multipart(key, upload, parts, &Condition::None).await,
+            )?;
         }
         Ok(())
     }
 
-    async fn complete(&self, name: &str, bad: Condition, good: bool) -> Result<bool, S3Error> {
-        let etag = self.fresh(name).await?;
+    async fn test_complete(&self, name: &str, bad: Condition, good: bool) -> Result<bool, S3Error> {
+        let etag = self.put_test_object(name).await?;
         let key = self.key(name);
-        let (upload, parts) = self.upload(name).await?;
+        let (upload, parts) = self.start_upload(name).await?;
         let reply = self.bucket.complete_multipart(&key, &upload, &parts, &bad).await;
-        let no = refused(reply)?;
-        let mut honoured = no && self.is_still(name, &etag).await?;
+        let no = was_refused(reply)?;
+        let mut honoured = no && self.still_has_etag(name, &etag).await?;
         if no {
-            self.end(&key, &upload, &parts).await?;
+            self.end_upload(&key, &upload, &parts).await?;
         }
         if honoured && good {
             // Stores the test object anew, because `end` has replaced it if the credentials may not
             // abort uploads.
-            let etag = self.fresh(name).await?;
-            let (upload, parts) = self.upload(name).await?;
+            let etag = self.put_test_object(name).await?;
+            let (upload, parts) = self.start_upload(name).await?;
             let condition = Condition::IfMatch(etag);
             let reply = self.bucket.complete_multipart(&key, &upload, &parts, &condition).await;
-            honoured = worked(reply)?;
+            honoured = was_carried_out(reply)?;
             if !honoured {
-                self.end(&key, &upload, &parts).await?;
+                self.end_upload(&key, &upload, &parts).await?;
             }
         }
         Ok(honoured)
     }
 
-    async fn copy_source(&self) -> Result<bool, S3Error> {
+    async fn test_copy_source(&self) -> Result<bool, S3Error> {
         let (from, to) = (self.key("copy-source"), self.key("copied"));
-        refused(self.bucket.copy(&from, Some(&wrong()), &to, None, &Condition::None).await)
+        was_refused(
+            self.bucket.copy(&from, Some(&unmatched_etag()), &to, None, &Condition::None).await,
+        )
     }
 
-    async fn copy(&self, name: &str, source: &Etag, bad: Condition) -> Result<bool, S3Error> {
-        let etag = self.fresh(name).await?;
+    async fn test_copy(&self, name: &str, source: &Etag, bad: Condition) -> Result<bool, S3Error> {
+        let etag = self.put_test_object(name).await?;
         let (from, to) = (self.key("copy-source"), self.key(name));
         let reply = self.bucket.copy(&from, Some(source), &to, None, &bad).await;
-        Ok(refused(reply)? && self.is_still(name, &etag).await?)
+        Ok(was_refused(reply)? && self.still_has_etag(name, &etag).await?)
     }
 
     /// Runs all tests of the S3 server concurrently. Each test has its own keys, except for the
     /// shared source of copies.
-    async fn all(&self) -> Result<Conditions, S3Error> {
-        let source = &self.fresh("copy-source").await?;
+    async fn run_all_tests(&self) -> Result<Conditions, S3Error> {
+        let source = &self.put_test_object("copy-source").await?;
         let tests: [BoxFuture<'_, Result<bool, S3Error>>; 14] = [
-            Box::pin(self.put("put-absent", Condition::IfAbsent, false)),
-            Box::pin(self.put("put-match", Condition::IfMatch(wrong()), true)),
-            Box::pin(self.get()),
-            Box::pin(async { Ok(!self.delete_denied && self.delete().await?) }),
-            Box::pin(self.complete("complete-absent", Condition::IfAbsent, false)),
-            Box::pin(self.complete("complete-match", Condition::IfMatch(wrong()), true)),
-            Box::pin(self.copy_source()),
-            Box::pin(self.copy("copy-absent", source, Condition::IfAbsent)),
-            Box::pin(self.copy("copy-match", source, Condition::IfMatch(wrong()))),
+            Box::pin(self.test_put("put-absent", Condition::IfAbsent, false)),
+            Box::pin(self.test_put("put-match", Condition::IfMatch(unmatched_etag()), true)),
+            Box::pin(self.test_get()),
+            Box::pin(async { Ok(!self.delete_denied && self.test_delete().await?) }),
+            Box::pin(self.test_complete("complete-absent", Condition::IfAbsent, false)),
+            Box::pin(self.test_complete(
+                "complete-match",
+                Condition::IfMatch(unmatched_etag()),
+                true,
+            )),
+            Box::pin(self.test_copy_source()),
+            Box::pin(self.test_copy("copy-absent", source, Condition::IfAbsent)),
+            Box::pin(self.test_copy("copy-match", source, Condition::IfMatch(unmatched_etag()))),
             Box::pin(self.part_copy()),
             Box::pin(self.part_copy_if_match(source)),
             Box::pin(self.short_lived_requests()),
@@ -325,27 +343,27 @@ impl Probe<'_> {
         })
     }
 
-    async fn get(&self) -> Result<bool, S3Error> {
-        let etag = self.fresh("get").await?;
+    async fn test_get(&self) -> Result<bool, S3Error> {
+        let etag = self.put_test_object("get").await?;
         let key = self.key("get");
-        let bad = self.bucket.get(&key, Some(&wrong()), None).await;
+        let bad = self.bucket.get(&key, Some(&unmatched_etag()), None).await;
         if bad.as_ref().is_err_and(|e| e.kind == ErrorKind::Integrity) {
             // The server ignored If-Match and sent the object. Only the client's own comparison of
             // etags caused the error.
             return Ok(false);
         }
         let good = self.bucket.get(&key, Some(&etag), None).await.map(drop);
-        Ok(refused(bad.map(drop))? && worked(good)?)
+        Ok(was_refused(bad.map(drop))? && was_carried_out(good)?)
     }
 
-    async fn delete(&self) -> Result<bool, S3Error> {
-        let etag = self.fresh("delete").await?;
+    async fn test_delete(&self) -> Result<bool, S3Error> {
+        let etag = self.put_test_object("delete").await?;
         let key = self.key("delete");
-        let no = refused(self.bucket.delete(&key, Some(&wrong())).await)?;
-        if !no || !self.is_still("delete", &etag).await? {
+        let no = was_refused(self.bucket.delete(&key, Some(&unmatched_etag())).await)?;
+        if !no || !self.still_has_etag("delete", &etag).await? {
             return Ok(false);
         }
-        worked(self.bucket.delete(&key, Some(&etag)).await)
+        was_carried_out(self.bucket.delete(&key, Some(&etag)).await)
     }
 
     /// Copies one part into a new upload, and ends the upload. Returns the reply to the copy.
@@ -363,7 +381,7 @@ impl Probe<'_> {
                 reply = copy().await;
             }
         }
-        self.end(&to, &upload, reply.as_ref().map_or(&[], std::slice::from_ref)).await?;
+        self.end_upload(&to, &upload, reply.as_ref().map_or(&[], std::slice::from_ref)).await?;
         // An ambiguous reply counts as "not supported": a server that doesn't know UploadPartCopy
         // may take the request for an UploadPart without bytes.
         Ok(reply.map_err(|e| match e.is_ambiguous() {
@@ -373,12 +391,12 @@ impl Probe<'_> {
     }
 
     async fn part_copy(&self) -> Result<bool, S3Error> {
-        worked(self.copy_part("parts", None).await?)
+        was_carried_out(self.copy_part("parts", None).await?)
     }
 
     async fn part_copy_if_match(&self, source: &Etag) -> Result<bool, S3Error> {
-        Ok(refused(self.copy_part("parts-match", Some(&wrong())).await?)?
-            && worked(self.copy_part("parts-match", Some(source)).await?)?)
+        Ok(was_refused(self.copy_part("parts-match", Some(&unmatched_etag())).await?)?
+            && was_carried_out(self.copy_part("parts-match", Some(source)).await?)?)
     }
 
     async fn short_lived_requests(&self) -> Result<bool, S3Error> {
@@ -409,7 +427,8 @@ impl Probe<'_> {
         let metadata = Metadata::from([(name.to_owned(), "kept".to_owned())]);
         // A server that refuses directory markers can still store files, so the refusal doesn't
         // fail the probe.
-        if !worked(self.bucket.put(&key, Bytes::new(), &metadata, &Condition::None).await)? {
+        if !was_carried_out(self.bucket.put(&key, Bytes::new(), &metadata, &Condition::None).await)?
+        {
             return Ok(false);
         }
         let found = self.bucket.head(&key).await;
@@ -423,7 +442,7 @@ impl Probe<'_> {
         }
     }
 
-    async fn sweep(&self) -> Result<(), S3Error> {
+    async fn delete_test_objects(&self) -> Result<(), S3Error> {
         let names = [
             "put-absent",
             "put-match",

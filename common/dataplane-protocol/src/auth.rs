@@ -20,7 +20,7 @@ pub struct ClusterKey {
     bytes: [u8; 32],
     /// The HMAC state with the key already processed. Reusing it saves a third of the work for a
     /// short message.
-    begun: Hmac<Sha256>,
+    keyed_hmac: Hmac<Sha256>,
 }
 
 impl std::fmt::Debug for ClusterKey {
@@ -37,8 +37,8 @@ pub struct BadKey;
 impl ClusterKey {
     /// Builds a cluster key from its 32 bytes.
     pub fn new(bytes: [u8; 32]) -> Self {
-        let begun = Hmac::new_from_slice(&bytes).expect("HMAC takes any key length");
-        Self { bytes, begun }
+        let keyed_hmac = Hmac::new_from_slice(&bytes).expect("HMAC takes any key length");
+        Self { bytes, keyed_hmac }
     }
     /// Parses the content of a key file (64 hexadecimal digits, surrounding white space ignored).
     pub fn from_hex(text: &str) -> Result<Self, BadKey> {
@@ -69,7 +69,7 @@ impl ClusterKey {
     }
 
     fn hmac(&self, parts: &[&[u8]]) -> Hmac<Sha256> {
-        let mut mac = self.begun.clone();
+        let mut mac = self.keyed_hmac.clone();
         for part in parts {
             mac.update(&(part.len() as u64).to_le_bytes());
             mac.update(part);
@@ -172,14 +172,14 @@ pub struct Ends {
     server: SocketAddr,
     /// Identifies the kernel and the network namespace of the side that saw these addresses, if
     /// known.
-    network: Option<String>,
+    network_namespace: Option<String>,
 }
 
 impl Ends {
     /// Converts IPv4-mapped addresses, which an IPv6 socket reports, to plain IPv4 addresses.
-    pub fn new(caller: SocketAddr, server: SocketAddr, network: Option<String>) -> Self {
+    pub fn new(caller: SocketAddr, server: SocketAddr, network_namespace: Option<String>) -> Self {
         let plain = |at: SocketAddr| SocketAddr::new(at.ip().to_canonical(), at.port());
-        Self { caller: plain(caller), server: plain(server), network }
+        Self { caller: plain(caller), server: plain(server), network_namespace }
     }
 }
 
@@ -233,8 +233,8 @@ impl Hello {
         // Loopback addresses alone don't prove that the peer is local: each network namespace has
         // its own, and a relay may connect two namespaces.
         let is_local = here.server.ip().is_loopback()
-            && here.network.is_some()
-            && here.network == there.network;
+            && here.network_namespace.is_some()
+            && here.network_namespace == there.network_namespace;
         is_for_data && is_direct && (is_local || !encrypt && !here.server.ip().is_loopback())
     }
 }
@@ -277,9 +277,14 @@ mod tests {
 
     #[test]
     fn only_a_direct_data_connection_may_go_clear() {
-        let ends = |caller: &str, server: &str, network: &str| {
-            let network = (!network.is_empty()).then(|| network.to_owned());
-            Ends::new(caller.parse().expect("valid"), server.parse().expect("valid"), network)
+        let ends = |caller: &str, server: &str, network_namespace: &str| {
+            let network_namespace =
+                (!network_namespace.is_empty()).then(|| network_namespace.to_owned());
+            Ends::new(
+                caller.parse().expect("valid"),
+                server.parse().expect("valid"),
+                network_namespace,
+            )
         };
         // The answers of a node that encrypts, and of one with `encrypt = false`.
         let answers = |role, there: Option<&Ends>, here: &Ends| {

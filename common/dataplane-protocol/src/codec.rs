@@ -18,16 +18,16 @@ pub struct Malformed {
 }
 
 /// The highest alignment of any archived type.
-const ALIGNMENT: usize = 16;
+const ARCHIVE_ALIGNMENT_BYTES: usize = 16;
 /// Extra capacity for names and similar fields, so that most records need no reallocation.
-const EXTRA_CAPACITY: usize = 96;
+const EXTRA_CAPACITY_BYTES: usize = 96;
 
 /// Serialises a value. This fails only if memory runs out.
 pub fn encode<T>(value: &T) -> Vec<u8>
 where
     T: for<'a> Serialize<HighSerializer<Vec<u8>, ArenaHandle<'a>, Rancor>>,
 {
-    let out = Vec::with_capacity(size_of::<T::Archived>() + EXTRA_CAPACITY);
+    let out = Vec::with_capacity(size_of::<T::Archived>() + EXTRA_CAPACITY_BYTES);
     to_bytes_in::<_, Rancor>(value, out).expect("serialising to memory cannot fail")
 }
 
@@ -39,10 +39,10 @@ where
         for<'a> CheckBytes<HighValidator<'a, Rancor>> + Deserialize<T, HighDeserializer<Rancor>>,
 {
     // rkyv needs an aligned archive, but bytes from sockets and disks may be unaligned.
-    let decoded = if bytes.as_ptr().addr().is_multiple_of(ALIGNMENT) {
+    let decoded = if bytes.as_ptr().addr().is_multiple_of(ARCHIVE_ALIGNMENT_BYTES) {
         rkyv::from_bytes::<T, Rancor>(bytes)
     } else {
-        let mut aligned = AlignedVec::<ALIGNMENT>::with_capacity(bytes.len());
+        let mut aligned = AlignedVec::<ARCHIVE_ALIGNMENT_BYTES>::with_capacity(bytes.len());
         aligned.extend_from_slice(bytes);
         rkyv::from_bytes::<T, Rancor>(&aligned)
     };

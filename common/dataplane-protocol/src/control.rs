@@ -271,7 +271,7 @@ pub struct PgHolding {
     serde::Deserialize,
 )]
 pub struct CoreStats {
-    /// Bytes of the device that may hold chunks.
+    /// Bytes of the core's device file that are available for file data.
     pub capacity_bytes: u64,
     /// Dirty bytes (not yet in S3), pinned ones included.
     pub dirty_bytes: u64,
@@ -301,13 +301,13 @@ pub struct CoreStats {
     pub sync_ms: u64,
     /// The duration of recent syncs, in ms ([`crate::stats::SyncTimes::recent_ms`]).
     pub recent_sync_ms: u64,
-    /// Reads that found the blocks on the device.
+    /// Number of reads that were answered from the cache on the device.
     pub hits: u64,
     /// Reads that were answered entirely from the cache in RAM.
     pub dram_hits: u64,
     /// Bytes of the cache in RAM.
     pub dram_bytes: u64,
-    /// Reads that went to S3.
+    /// Number of reads that had to fetch their data from S3.
     pub misses: u64,
     /// An estimate of the missed bytes that would have been cache hits if the cluster had one more
     /// node of this size.
@@ -401,7 +401,7 @@ pub struct FileUsage {
     pub inode: InodeId,
     /// Bytes of the file's blocks on this core.
     pub bytes: u64,
-    /// The part of `bytes` that S3 doesn't have.
+    /// Bytes of the file's blocks on this core that S3 doesn't have yet.
     pub dirty_bytes: u64,
 }
 

@@ -20,7 +20,7 @@ pub const CONTEXT_BYTES: usize = 64;
 pub struct DataContext {
     /// Generation of the caller's grant. A write is stored under this generation.
     pub generation: Generation,
-    /// Version of the layout that the caller uses.
+    /// Version of the file layout in the caller's grant.
     pub layout_version: LayoutVersion,
     /// Version of the caller's cluster map; never older than its grant's.
     pub map_version: MapVersion,
@@ -92,7 +92,7 @@ impl WriteReply {
     pub fn encode(&self) -> Vec<u8> {
         self.generation.0.to_le_bytes().to_vec()
     }
-    /// Parses a reply; `None` if it has another length.
+    /// Parses the body of a write's reply. `None` if the body isn't exactly 8 bytes long.
     pub fn decode(body: &[u8]) -> Option<Self> {
         Some(Self { generation: Generation(u64::from_le_bytes(body.try_into().ok()?)) })
     }
@@ -116,7 +116,7 @@ impl PeerRead {
         b[8..].copy_from_slice(&self.valid_bytes.to_le_bytes());
         b
     }
-    /// Parses a body; `None` if it has another length.
+    /// Parses the body of the request. `None` if the body isn't exactly 16 bytes long.
     pub fn decode(body: &[u8]) -> Option<Self> {
         let body: [u8; 16] = body.try_into().ok()?;
         let v = |i: usize| u64::from_le_bytes(std::array::from_fn(|n| body[i + n]));

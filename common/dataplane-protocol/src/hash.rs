@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 static SEED: AtomicU64 = AtomicU64::new(0);
 
 /// Sets the seed of all tables that this process makes from now on. A server calls it at its start
-/// with a random value: users choose offsets and numbers, and must not be able to make them collide.
+/// with a random value: users choose offsets and numbers, and must not be able to make them
+/// collide.
 pub fn set_seed(seed: u64) {
     SEED.store(seed, Ordering::Relaxed);
 }

@@ -148,7 +148,7 @@ pub struct Header {
     pub status: Status,
     /// Placement group of the chunk.
     pub pg: PgId,
-    /// Feature bits that this frame uses; 0 today.
+    /// Bits for optional protocol features that this frame uses. Always 0 in this version.
     pub features: u32,
     /// The inode.
     pub inode: InodeId,

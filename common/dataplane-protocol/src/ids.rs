@@ -111,19 +111,19 @@ impl std::fmt::Display for ClusterId {
 }
 
 impl SessionId {
-    const OF_TOKEN: u64 = 1 << 52;
+    const TOKEN_SESSION_FLAG: u64 = 1 << 52;
 
     /// Builds the id of a session that was opened with a token, from the session's number.
     pub const fn of_token(number: u64) -> Self {
-        Self(number | Self::OF_TOKEN)
+        Self(number | Self::TOKEN_SESSION_FLAG)
     }
     /// Whether the session was opened with a token instead of the cluster key.
     pub const fn is_of_token(self) -> bool {
-        self.0 & Self::OF_TOKEN != 0
+        self.0 & Self::TOKEN_SESSION_FLAG != 0
     }
     /// The session's number, which counts up with each session of a cluster.
     pub const fn number(self) -> u64 {
-        self.0 & !Self::OF_TOKEN
+        self.0 & !Self::TOKEN_SESSION_FLAG
     }
 }
 
@@ -135,12 +135,16 @@ impl UserId {
 impl VolumeId {
     /// The volume id of inodes that are in no volume.
     pub const NONE: Self = Self(0);
-    const JOB: u64 = 1 << 63;
-    const JOB_BITS: u32 = 40;
+    const JOB_VOLUME_FLAG: u64 = 1 << 63;
+    const JOB_NUMBER_BITS: u32 = 40;
 
     /// Builds the volume id of a job from the job's owner and number.
     pub const fn of_job(owner: UserId, job: u64) -> Self {
-        Self(Self::JOB | (owner.0 as u64) << Self::JOB_BITS | job & ((1 << Self::JOB_BITS) - 1))
+        Self(
+            Self::JOB_VOLUME_FLAG
+                | (owner.0 as u64) << Self::JOB_NUMBER_BITS
+                | job & ((1 << Self::JOB_NUMBER_BITS) - 1),
+        )
     }
     /// A pseudo volume for all jobs of a user together. No inode is in it.
     pub const fn of_jobs(owner: UserId) -> Self {
@@ -153,7 +157,8 @@ impl VolumeId {
     /// Returns the owner of the job that this volume id stands for. `None`: the volume belongs to
     /// no job.
     pub fn job_owner(self) -> Option<UserId> {
-        (self.0 & Self::JOB != 0).then_some(UserId(((self.0 ^ Self::JOB) >> Self::JOB_BITS) as u32))
+        (self.0 & Self::JOB_VOLUME_FLAG != 0)
+            .then_some(UserId(((self.0 ^ Self::JOB_VOLUME_FLAG) >> Self::JOB_NUMBER_BITS) as u32))
     }
 }
 
@@ -168,7 +173,7 @@ impl InodeId {
     const ORIGIN_BITS: u32 = 12;
     /// Number of bits at fixed positions in `st_ino` ([`Self::number`]): the pool, the metadata
     /// shard, and the bit length of the incarnation.
-    const FIXED_BITS: u32 = Self::ORIGIN_BITS + 4;
+    const ST_INO_FIXED_BITS: u32 = Self::ORIGIN_BITS + 4;
 
     /// Builds an id; `origin` is taken modulo 4096, `counter` must fit 36 bits.
     pub const fn new(origin: u16, incarnation: Incarnation, counter: u64) -> Self {
@@ -204,7 +209,7 @@ impl InodeId {
     /// Returns the exclusive upper limit of the inode counter in this incarnation. Below the limit,
     /// [`Self::number`] fits into 64 bits.
     pub const fn counter_end(incarnation: Incarnation) -> u64 {
-        let room = u64::BITS - Self::FIXED_BITS - significant(incarnation.0 as u64);
+        let room = u64::BITS - Self::ST_INO_FIXED_BITS - significant_bits(incarnation.0 as u64);
         1 << if room < Self::COUNTER_BITS { room } else { Self::COUNTER_BITS }
     }
 
@@ -220,7 +225,7 @@ impl InodeId {
             return Self::ROOT.0;
         }
         let counter = self.0 & ((1 << Self::COUNTER_BITS) - 1);
-        let bits = significant(self.incarnation());
+        let bits = significant_bits(self.incarnation());
         let upper = (counter << bits | self.incarnation()) << 4 | (bits - 1) as u64;
         upper << Self::ORIGIN_BITS | self.origin() as u64
     }
@@ -230,9 +235,10 @@ impl InodeId {
     /// numbers.
     pub fn other_numbers(self) -> impl Iterator<Item = u64> {
         let counter = self.0 & ((1 << Self::COUNTER_BITS) - 1);
-        let lengths = significant(self.incarnation())..=Self::INCARNATION_BITS;
+        let lengths = significant_bits(self.incarnation())..=Self::INCARNATION_BITS;
         let numbers = lengths.flat_map(move |bits| {
-            let spare = (u64::BITS - Self::FIXED_BITS - Self::COUNTER_BITS).saturating_sub(bits);
+            let spare =
+                (u64::BITS - Self::ST_INO_FIXED_BITS - Self::COUNTER_BITS).saturating_sub(bits);
             (0..1 << spare).map(move |above: u64| {
                 let upper = (above << Self::COUNTER_BITS | counter) << bits | self.incarnation();
                 (upper << 4 | u64::from(bits - 1)) << Self::ORIGIN_BITS | u64::from(self.origin())
@@ -250,7 +256,7 @@ impl InodeId {
             return Self::ROOT;
         }
         let bits = (number >> Self::ORIGIN_BITS & 0xf) as u32 + 1;
-        let upper = number >> Self::FIXED_BITS;
+        let upper = number >> Self::ST_INO_FIXED_BITS;
         let counter = upper >> bits & ((1 << Self::COUNTER_BITS) - 1);
         let incarnation = Incarnation((upper & ((1 << bits) - 1)) as u16);
         let origin = number & ((1 << Self::ORIGIN_BITS) - 1);
@@ -259,7 +265,7 @@ impl InodeId {
 }
 
 /// Bits of a number without leading zeros; at least one.
-const fn significant(n: u64) -> u32 {
+const fn significant_bits(n: u64) -> u32 {
     if n == 0 { 1 } else { u64::BITS - n.leading_zeros() }
 }
 
@@ -301,7 +307,7 @@ impl StripeIndex {
 }
 
 /// SplitMix64's finaliser (Steele, Lea, Flood: "Fast splittable pseudorandom number generators").
-const fn mix(mut z: u64) -> u64 {
+const fn splitmix64(mut z: u64) -> u64 {
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     z ^ (z >> 31)
@@ -324,22 +330,22 @@ impl PgCount {
     pub const MEMORY_POOL: u16 = Self::POOLS - 1;
     /// Maximum number of placement groups per pool, in a cluster with several pools.
     pub const PER_POOL_MAX: u16 = 256;
-    const POOLED: u16 = 1 << 15;
+    const HAS_POOLS_FLAG: u16 = 1 << 15;
 
     /// The count for a new cluster with `groups` per pool. The cluster gets several pools if
     /// `groups` is at most [`Self::PER_POOL_MAX`], and otherwise one pool.
     pub const fn new(groups: u16) -> Self {
         match groups {
-            1..=Self::PER_POOL_MAX => Self(groups | Self::POOLED),
-            _ => Self(groups & !Self::POOLED),
+            1..=Self::PER_POOL_MAX => Self(groups | Self::HAS_POOLS_FLAG),
+            _ => Self(groups & !Self::HAS_POOLS_FLAG),
         }
     }
     /// Decodes the 16 bits that the superblock and the cluster map store. `None`: the value is
     /// invalid.
     pub const fn of_raw(raw: u16) -> Option<Self> {
-        match raw & !Self::POOLED {
+        match raw & !Self::HAS_POOLS_FLAG {
             1..=Self::PER_POOL_MAX => Some(Self(raw)),
-            _ if raw & Self::POOLED == 0 => Some(Self(raw)),
+            _ if raw & Self::HAS_POOLS_FLAG == 0 => Some(Self(raw)),
             _ => None,
         }
     }
@@ -349,11 +355,11 @@ impl PgCount {
     }
     /// Whether the cluster has several pools, and inode ids name them.
     pub const fn is_pooled(self) -> bool {
-        self.0 & Self::POOLED != 0
+        self.0 & Self::HAS_POOLS_FLAG != 0
     }
     /// Number of placement groups in each pool.
     pub const fn per_pool(self) -> u16 {
-        self.0 & !Self::POOLED
+        self.0 & !Self::HAS_POOLS_FLAG
     }
     /// Number of placement groups in all pools together. All group ids are below this number.
     pub const fn total(self) -> u16 {
@@ -369,7 +375,7 @@ impl PgCount {
 /// Builds the count for a cluster with a single pool of this many placement groups, at most 32,767.
 impl From<u16> for PgCount {
     fn from(groups: u16) -> Self {
-        Self(groups.min(!Self::POOLED))
+        Self(groups.min(!Self::HAS_POOLS_FLAG))
     }
 }
 
@@ -416,9 +422,10 @@ impl Copies {
 impl PgId {
     /// The placement group of a stripe: `pool * groups + hash(inode, stripe) mod groups`. This
     /// function is part of the format: after a change of it, stored data isn't found.
-    pub fn of(inode: InodeId, run: StripeIndex, count: impl Into<PgCount>) -> Self {
+    pub fn of(inode: InodeId, stripe: StripeIndex, count: impl Into<PgCount>) -> Self {
         let count = count.into();
-        let h = mix(mix(inode.0.wrapping_add(0x9e37_79b9_7f4a_7c15)) ^ run.0 as u64);
+        let h =
+            splitmix64(splitmix64(inode.0.wrapping_add(0x9e37_79b9_7f4a_7c15)) ^ stripe.0 as u64);
         let within = (h % count.per_pool() as u64) as u16;
         Self(count.pool_of(inode) * count.per_pool() + within)
     }

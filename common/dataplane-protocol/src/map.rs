@@ -83,13 +83,13 @@ pub enum Medium {
 impl Medium {
     /// The upper 64 bits of the identity of every store in memory. They distinguish memory nodes
     /// from nodes with devices.
-    const MARK: u128 = u64::from_be_bytes(*b"inmemory") as u128;
+    const MEMORY_STORE_ID_PREFIX: u128 = u64::from_be_bytes(*b"inmemory") as u128;
 
     /// Builds the identity of a new store on this medium from 128 random bits.
     pub const fn new_store(self, random: u128) -> u128 {
         match self {
             Self::Device => random,
-            Self::Memory => Self::MARK << 64 | random as u64 as u128,
+            Self::Memory => Self::MEMORY_STORE_ID_PREFIX << 64 | random as u64 as u128,
         }
     }
 }
@@ -97,7 +97,11 @@ impl Medium {
 impl NodeInfo {
     /// Where the node keeps its data.
     pub const fn medium(&self) -> Medium {
-        if self.store >> 64 == Medium::MARK { Medium::Memory } else { Medium::Device }
+        if self.store >> 64 == Medium::MEMORY_STORE_ID_PREFIX {
+            Medium::Memory
+        } else {
+            Medium::Device
+        }
     }
 }
 
@@ -195,7 +199,7 @@ pub struct ClusterMap {
     pub cluster: ClusterId,
     /// How often the cluster was started.
     pub incarnation: Incarnation,
-    /// All nodes that are not gone.
+    /// All data nodes of the cluster, without those that have left for good.
     pub nodes: Vec<NodeInfo>,
     /// Number of placement groups in each pool, fixed when the cluster is formatted. 0: one pool
     /// has all groups.
@@ -226,12 +230,12 @@ impl ClusterMap {
     }
     /// The placement group with this id, if its pool is in use.
     pub fn group(&self, pg: PgId) -> Option<&PgEntry> {
-        self.pgs.get(usize::from(pg.0)).filter(|_| self.in_use(pg))
+        self.pgs.get(usize::from(pg.0)).filter(|_| self.is_pool_in_use(pg))
     }
     /// The placement groups of all pools in use.
     pub fn groups(&self) -> impl Iterator<Item = (PgId, &PgEntry)> {
         let all = self.pgs.iter().take(usize::from(u16::MAX)).enumerate();
-        all.map(|(i, entry)| (PgId(i as u16), entry)).filter(|(pg, _)| self.in_use(*pg))
+        all.map(|(i, entry)| (PgId(i as u16), entry)).filter(|(pg, _)| self.is_pool_in_use(*pg))
     }
     /// Returns the replication setting of the placement group's pool. `None`: the cluster's default
     /// applies.
@@ -258,7 +262,7 @@ impl ClusterMap {
     }
     /// Whether the placement group's pool is in use. Groups of a pool that was opened have
     /// `min_in_sync` set.
-    fn in_use(&self, pg: PgId) -> bool {
+    fn is_pool_in_use(&self, pg: PgId) -> bool {
         let asked = |e: &PgEntry| e.min_in_sync > 0;
         self.per_pool == 0
             || pg.0 < self.per_pool

@@ -5,10 +5,10 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// A disk is slow if its syncs take this long. A sync of an NVMe device takes about 1 ms.
 pub const SLOW_SYNC_MS: u64 = 100;
 /// Number of recent syncs whose durations are kept for the median.
-const SYNCS_KEPT: usize = 9;
+const RECENT_SYNCS_MAX: usize = 9;
 /// Minimum number of recent syncs for a meaningful median. With fewer syncs, the median is reported
 /// as 0.
-const SYNCS_MIN: usize = 3;
+const SYNCS_FOR_MEDIAN_MIN: usize = 3;
 /// Maximum age of a sync that counts for the median, in ms.
 const SYNC_AGE_MAX_MS: u64 = 30_000;
 /// A sync that is still running after this time is reported instead of the median.
@@ -78,22 +78,22 @@ pub struct SyncTimes {
     /// Total duration of the completed syncs, in ms.
     pub total_ms: u64,
     /// When the sync in progress began.
-    begun_ms: Option<u64>,
+    started_at_ms: Option<u64>,
     /// The most recent syncs, as (end time, duration) in ms.
-    last: [Option<(u64, u64)>; SYNCS_KEPT],
+    recent_syncs: [Option<(u64, u64)>; RECENT_SYNCS_MAX],
 }
 
 impl SyncTimes {
     /// Records the start of a sync.
     pub fn begin(&mut self, now_ms: u64) {
-        self.begun_ms = Some(now_ms);
+        self.started_at_ms = Some(now_ms);
     }
 
     /// Records the end of the sync in progress.
     pub fn end(&mut self, now_ms: u64) {
-        let Some(begun_ms) = self.begun_ms.take() else { return };
-        let took_ms = now_ms.saturating_sub(begun_ms);
-        self.last[self.count as usize % SYNCS_KEPT] = Some((now_ms, took_ms));
+        let Some(started_at_ms) = self.started_at_ms.take() else { return };
+        let took_ms = now_ms.saturating_sub(started_at_ms);
+        self.recent_syncs[self.count as usize % RECENT_SYNCS_MAX] = Some((now_ms, took_ms));
         self.count += 1;
         self.total_ms += took_ms;
     }
@@ -104,10 +104,12 @@ impl SyncTimes {
     pub fn recent_ms(&self, now_ms: u64) -> u64 {
         let is_recent = |(end_ms, _): &&(u64, u64)| now_ms < end_ms + SYNC_AGE_MAX_MS;
         let mut times: Vec<u64> =
-            self.last.iter().flatten().filter(is_recent).map(|s| s.1).collect();
+            self.recent_syncs.iter().flatten().filter(is_recent).map(|s| s.1).collect();
         times.sort_unstable();
-        let median = if times.len() < SYNCS_MIN { 0 } else { times[(times.len() - 1) / 2] };
-        let running_ms = self.begun_ms.map(|begun_ms| now_ms.saturating_sub(begun_ms));
+        let median =
+            if times.len() < SYNCS_FOR_MEDIAN_MIN { 0 } else { times[(times.len() - 1) / 2] };
+        let running_ms =
+            self.started_at_ms.map(|started_at_ms| now_ms.saturating_sub(started_at_ms));
         median.max(running_ms.filter(|ms| *ms >= STUCK_SYNC_MS).unwrap_or(0))
     }
 }

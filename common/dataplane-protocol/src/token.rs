@@ -16,7 +16,7 @@ pub const CLAIMS_BYTES_MAX: usize = 2048;
 /// Maximum length of a user's name, in bytes.
 pub const USER_BYTES_MAX: usize = 64;
 /// The prefix of a token's text, which names the format version.
-const PREFIX: &str = "ebb1.";
+const TOKEN_TEXT_PREFIX: &str = "ebb1.";
 /// The prefix of an S3 access key that encodes a token's claims.
 const ACCESS_KEY_PREFIX: &str = "EBB1";
 
@@ -209,12 +209,13 @@ impl Token {
     /// `_`.
     pub fn text(&self) -> String {
         let keys = BASE64.encode([self.secret, self.server].concat());
-        format!("{PREFIX}{}.{keys}", BASE64.encode(self.claims.text()))
+        format!("{TOKEN_TEXT_PREFIX}{}.{keys}", BASE64.encode(self.claims.text()))
     }
 
     /// Parses a token: the reverse of [`Self::text`]. Ignores surrounding white space.
     pub fn of_text(text: &str) -> Result<Self, BadToken> {
-        let parts = text.trim().strip_prefix(PREFIX).and_then(|rest| rest.split_once('.'));
+        let parts =
+            text.trim().strip_prefix(TOKEN_TEXT_PREFIX).and_then(|rest| rest.split_once('.'));
         let (claims, keys) = parts.ok_or(BadToken::Form)?;
         let keys = BASE64.decode(keys).map_err(|_| BadToken::Form)?;
         let (&[secret, server], []) = keys.as_chunks() else { return Err(BadToken::Form) };

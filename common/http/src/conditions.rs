@@ -10,7 +10,7 @@ use s3s::{
 };
 use time::OffsetDateTime;
 
-fn matches(condition: &ETagCondition, etag: &str) -> bool {
+fn etag_matches(condition: &ETagCondition, etag: &str) -> bool {
     match condition {
         ETagCondition::Any => true,
         ETagCondition::ETag(wanted) => wanted.value() == etag,
@@ -27,12 +27,14 @@ pub fn check_write(
     if let Some(wanted) = if_match {
         match current {
             None => return Err(s3_error!(NoSuchKey, "If-Match on a key that does not exist")),
-            Some(etag) if !matches(wanted, etag) => return Err(precondition_failed("If-Match")),
+            Some(etag) if !etag_matches(wanted, etag) => {
+                return Err(precondition_failed("If-Match"));
+            }
             Some(_) => {}
         }
     }
     if let (Some(unwanted), Some(etag)) = (if_none_match, current)
-        && matches(unwanted, etag)
+        && etag_matches(unwanted, etag)
     {
         return Err(precondition_failed("If-None-Match"));
     }
@@ -57,14 +59,14 @@ impl ReadConditions<'_> {
         let modified = modified_ns.div_euclid(1_000_000_000);
         let seconds = |t: &Timestamp| OffsetDateTime::from(t.clone()).unix_timestamp();
         if let Some(wanted) = self.if_match {
-            if !matches(wanted, etag) {
+            if !etag_matches(wanted, etag) {
                 return Err(precondition_failed("If-Match"));
             }
         } else if self.if_unmodified_since.is_some_and(|t| modified > seconds(t)) {
             return Err(precondition_failed("If-Unmodified-Since"));
         }
         let is_unmodified = match self.if_none_match {
-            Some(unwanted) => matches(unwanted, etag),
+            Some(unwanted) => etag_matches(unwanted, etag),
             None => self.if_modified_since.is_some_and(|t| modified <= seconds(t)),
         };
         if is_unmodified {

@@ -46,15 +46,15 @@ const READ_BYTES_MAX: usize = 128 * 1024;
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 /// An idle connection is closed after this time. Clients close theirs earlier (the AWS SDK after 90
 /// s), so a request seldom meets a connection that is being closed.
-const IDLE: Duration = Duration::from_secs(300);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// A connection is closed if its client reads no byte of a reply for this time.
-const STALL: Duration = Duration::from_secs(60);
+const STALLED_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that a connection gets to finish its last reply, when it is closed to admit a new
 /// connection.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum number of evicted connections that may be finishing their last reply at the same time.
 /// Each of them delays the next accept.
-const LEAVING_MAX: usize = 4;
+const GRACEFUL_EVICTIONS_MAX: usize = 4;
 /// How long a shutdown waits for requests in progress.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
 /// The pause after a failed accept, for example for lack of file descriptors. Also the pause
@@ -80,35 +80,35 @@ pub struct Port {
 
 /// The connections that the port may close to admit a new connection.
 #[derive(Default)]
-struct Spare {
-    last: u64,
+struct EvictableConnections {
+    last_queue_key: u64,
     /// Two queues, oldest first: unauthenticated connections, and authenticated connections that
     /// are idle. Notifying an entry closes its connection.
-    seats: [BTreeMap<u64, Arc<Notify>>; 2],
+    queues: [BTreeMap<u64, Arc<Notify>>; 2],
     /// Counts, by its clones, the evicted connections that are still finishing a reply.
-    leaving: Arc<()>,
+    graceful_evictions: Arc<()>,
 }
 
-impl Spare {
+impl EvictableConnections {
     /// Picks the connection to close in a port with at most `size` connections, and removes it from
     /// its queue.
-    fn take(&mut self, size: usize) -> Option<Arc<Notify>> {
-        let [unauthenticated, idle] = &mut self.seats;
-        let seats = if unauthenticated.len() * 4 >= size || idle.is_empty() {
+    fn take_next_to_evict(&mut self, size: usize) -> Option<Arc<Notify>> {
+        let [unauthenticated, idle] = &mut self.queues;
+        let queues = if unauthenticated.len() * 4 >= size || idle.is_empty() {
             unauthenticated
         } else {
             idle
         };
-        seats.pop_first().map(|(_, leave)| leave)
+        queues.pop_first().map(|(_, evict)| evict)
     }
 }
 
 /// One connection's entry in the queues of connections that the port may close.
-struct Seat {
-    spare: Arc<Mutex<Spare>>,
-    leave: Arc<Notify>,
-    /// Whether the connection has sent a signed request, and its key in a queue of [`Spare`] while
-    /// it is queued.
+struct ConnectionSlot {
+    evictable: Arc<Mutex<EvictableConnections>>,
+    evict: Arc<Notify>,
+    /// Whether the connection has sent a signed request, and its key in a queue of
+    /// [`EvictableConnections`] while it is queued.
     state: Mutex<(bool, Option<u64>)>,
 }
 
@@ -116,44 +116,44 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Seat {
+impl ConnectionSlot {
     /// Marks the connection as authenticated and busy, so that the port won't close it until
-    /// [`Self::idles`] is called.
-    fn proves(&self) {
+    /// [`Self::mark_idle`] is called.
+    fn mark_authenticated_and_busy(&self) {
         let mut state = lock(&self.state);
         if let (was_proved, Some(number)) = std::mem::replace(&mut *state, (true, None)) {
-            lock(&self.spare).seats[usize::from(was_proved)].remove(&number);
+            lock(&self.evictable).queues[usize::from(was_proved)].remove(&number);
         }
     }
 
-    fn idles(&self) {
+    fn mark_idle(&self) {
         let mut state = lock(&self.state);
         if state.1.is_none() {
-            let mut spare = lock(&self.spare);
-            spare.last += 1;
-            let number = spare.last;
-            spare.seats[usize::from(state.0)].insert(number, Arc::clone(&self.leave));
+            let mut evictable = lock(&self.evictable);
+            evictable.last_queue_key += 1;
+            let number = evictable.last_queue_key;
+            evictable.queues[usize::from(state.0)].insert(number, Arc::clone(&self.evict));
             state.1 = Some(number);
         }
     }
 }
 
-impl Drop for Seat {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.proves();
+        self.mark_authenticated_and_busy();
     }
 }
 
 /// The body of a reply. Dropping the body marks its connection as idle.
-struct Reply(Body, Arc<Seat>);
+struct ReplyBody(Body, Arc<ConnectionSlot>);
 
-impl Drop for Reply {
+impl Drop for ReplyBody {
     fn drop(&mut self) {
-        self.1.idles();
+        self.1.mark_idle();
     }
 }
 
-impl hyper::body::Body for Reply {
+impl hyper::body::Body for ReplyBody {
     type Data = Bytes;
     type Error = s3s::StdError;
 
@@ -176,15 +176,15 @@ impl hyper::body::Body for Reply {
 /// Serves until `stop` is true, and then finishes the requests in progress.
 pub async fn serve(listener: TcpListener, port: Port, mut stop: watch::Receiver<bool>) {
     let permits = Arc::new(Semaphore::new(port.connections_max));
-    let (port, spare) = (Arc::new(port), Arc::<Mutex<Spare>>::default());
+    let (port, evictable) = (Arc::new(port), Arc::<Mutex<EvictableConnections>>::default());
     let mut connections = JoinSet::new();
     loop {
         while connections.try_join_next().is_some() {}
         let next = async {
             let stream = listener.accept().await?.0;
             while permits.available_permits() == 0 {
-                if let Some(leave) = lock(&spare).take(port.connections_max) {
-                    leave.notify_one();
+                if let Some(evict) = lock(&evictable).take_next_to_evict(port.connections_max) {
+                    evict.notify_one();
                 }
                 let _ = tokio::time::timeout(ACCEPT_PAUSE, permits.acquire()).await;
             }
@@ -192,13 +192,14 @@ pub async fn serve(listener: TcpListener, port: Port, mut stop: watch::Receiver<
             Ok::<_, io::Error>((stream, permit))
         };
         tokio::select! {
-            () = stopped(&mut stop) => break,
+            () = wait_for_stop(&mut stop) => break,
             accepted = next => match accepted {
                 Ok((stream, permit)) => {
-                    let (leave, state) = Default::default();
-                    let seat = Arc::new(Seat { spare: Arc::clone(&spare), leave, state });
-                    seat.idles();
-                    let serving = connection(stream, seat, Arc::clone(&port), stop.clone());
+                    let (evict, state) = Default::default();
+                    let slot = ConnectionSlot { evictable: Arc::clone(&evictable), evict, state };
+                    let slot = Arc::new(slot);
+                    slot.mark_idle();
+                    let serving = serve_connection(stream, slot, Arc::clone(&port), stop.clone());
                     connections.spawn(async move {
                         if let Err(error) = serving.await {
                             tracing::debug!(%error, "connection ended");
@@ -222,15 +223,15 @@ pub async fn serve(listener: TcpListener, port: Port, mut stop: watch::Receiver<
 }
 
 /// Returns when the server must stop, or when the sender of `stop` was dropped.
-async fn stopped(stop: &mut watch::Receiver<bool>) {
+async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
     // Drops the watch channel's read guard at once, because the guard can't be held across an
     // await.
     drop(stop.wait_for(|stop| *stop).await);
 }
 
-async fn connection(
+async fn serve_connection(
     stream: TcpStream,
-    seat: Arc<Seat>,
+    slot: Arc<ConnectionSlot>,
     port: Arc<Port>,
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
@@ -238,47 +239,51 @@ async fn connection(
     stream.set_nodelay(true)?;
     // TCP_USER_TIMEOUT also closes the connection of a client that stops reading, and so keeps its
     // receive window closed.
-    setsockopt(&stream, TcpUserTimeout, &(STALL.as_millis() as u32))?;
+    setsockopt(&stream, TcpUserTimeout, &(STALLED_REPLY_TIMEOUT.as_millis() as u32))?;
     let from = stream.peer_addr()?;
-    let Some(tls) = &port.tls else { return requests(stream, from, seat, &port, stop).await };
+    let Some(tls) = &port.tls else { return serve_requests(stream, from, slot, &port, stop).await };
     let handshake =
-        tokio::time::timeout(IDLE, tokio_rustls::TlsAcceptor::from(tls()).accept(stream));
+        tokio::time::timeout(IDLE_TIMEOUT, tokio_rustls::TlsAcceptor::from(tls()).accept(stream));
     let stream = tokio::select! {
         stream = Box::pin(handshake) => stream??,
-        () = seat.leave.notified() => return Ok(()),
-        () = stopped(&mut stop) => return Ok(()),
+        () = slot.evict.notified() => return Ok(()),
+        () = wait_for_stop(&mut stop) => return Ok(()),
     };
-    Box::pin(requests(stream, from, seat, &port, stop)).await
+    Box::pin(serve_requests(stream, from, slot, &port, stop)).await
 }
 
-async fn requests(
+async fn serve_requests(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     from: std::net::SocketAddr,
-    seat: Arc<Seat>,
+    slot: Arc<ConnectionSlot>,
     port: &Port,
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
-    let of_proof = Arc::clone(&seat);
-    let proved = OnProof(Arc::new(move || of_proof.proves()));
+    let of_proof = Arc::clone(&slot);
+    let proved = OnProof(Arc::new(move || of_proof.mark_authenticated_and_busy()));
     let handler = service_fn(|mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(proved.clone());
         request.extensions_mut().insert(from);
-        let (answered, seat) = ((port.answer)(request), Arc::clone(&seat));
-        async move { answered.await.map(|reply| dated(reply).map(|body| Reply(body, seat))) }
+        let (answered, slot) = ((port.answer)(request), Arc::clone(&slot));
+        async move {
+            answered.await.map(|reply| with_date_header(reply).map(|body| ReplyBody(body, slot)))
+        }
     });
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(IDLE)
+        .header_read_timeout(IDLE_TIMEOUT)
         .max_header_size(HEAD_BYTES_MAX)
         .max_buf_size(READ_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), handler);
     tokio::pin!(connection);
-    let (timeout, leaving) = tokio::select! {
+    let (timeout, graceful_evictions) = tokio::select! {
         ended = connection.as_mut() => return ended.map_err(io::Error::other),
-        () = seat.leave.notified() => (LEAVE_TIMEOUT, Arc::clone(&lock(&seat.spare).leaving)),
-        () = stopped(&mut stop) => (SHUTDOWN_TIMEOUT, Arc::default()),
+        () = slot.evict.notified() => {
+            (EVICTION_GRACE_PERIOD, Arc::clone(&lock(&slot.evictable).graceful_evictions))
+        }
+        () = wait_for_stop(&mut stop) => (SHUTDOWN_TIMEOUT, Arc::default()),
     };
-    if !lock(&seat.state).0 || Arc::strong_count(&leaving) > 1 + LEAVING_MAX {
+    if !lock(&slot.state).0 || Arc::strong_count(&graceful_evictions) > 1 + GRACEFUL_EVICTIONS_MAX {
         return Ok(());
     }
     connection.as_mut().graceful_shutdown();
@@ -287,7 +292,7 @@ async fn requests(
 
 /// Sets a reply's `Date` header from the system clock. hyper's own `Date` stands still when the
 /// clock goes back. Clients would sign their requests with that wrong time, and be refused.
-fn dated(mut reply: HttpResponse) -> HttpResponse {
+fn with_date_header(mut reply: HttpResponse) -> HttpResponse {
     let mut text = Vec::new();
     let now = Timestamp::from(std::time::SystemTime::now());
     if now.format(TimestampFormat::HttpDate, &mut text).is_ok()
@@ -302,7 +307,7 @@ fn dated(mut reply: HttpResponse) -> HttpResponse {
 #[derive(Debug, Default)]
 pub struct Replies {
     /// Number of replies in each status class, from 2xx to 5xx.
-    classes: [AtomicU64; 4],
+    replies_by_status_class: [AtomicU64; 4],
     waited_us: AtomicU64,
 }
 
@@ -317,7 +322,8 @@ impl Replies {
             Box::pin(async move {
                 let reply = answered.await;
                 let class = reply.as_ref().map_or(5, |reply| reply.status().as_u16() / 100);
-                replies.classes[usize::from(class.clamp(2, 5) - 2)].fetch_add(1, Relaxed);
+                replies.replies_by_status_class[usize::from(class.clamp(2, 5) - 2)]
+                    .fetch_add(1, Relaxed);
                 replies.waited_us.fetch_add(begun.elapsed().as_micros() as u64, Relaxed);
                 reply
             })
@@ -326,7 +332,9 @@ impl Replies {
 
     /// Returns each status class ("2xx" to "5xx") with its number of replies.
     pub fn by_class(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        ["2xx", "3xx", "4xx", "5xx"].into_iter().zip(self.classes.iter().map(|n| n.load(Relaxed)))
+        ["2xx", "3xx", "4xx", "5xx"]
+            .into_iter()
+            .zip(self.replies_by_status_class.iter().map(|n| n.load(Relaxed)))
     }
 
     /// Returns the total time from the arrival of a request's headers until the reply's headers

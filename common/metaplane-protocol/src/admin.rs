@@ -170,7 +170,7 @@ pub enum AdminCall {
     /// Asks for the bill: the storage used over time, by volume and job. A user gets only their own
     /// lines. Reply [`AdminReply::Usage`].
     Usage {
-        /// The bill starts with the hour that contains this time.
+        /// The start of the billing period, which is rounded down to a whole hour.
         since: Time,
         /// Restricts the bill to the user of this name.
         user: Option<String>,
@@ -190,7 +190,7 @@ pub enum AdminCall {
 }
 
 impl AdminCall {
-    /// The file or the subtree that the call is about.
+    /// Returns the file, or the top of the subtree, that the call applies to.
     pub fn inode(&self) -> Option<InodeId> {
         match self {
             Self::Flush { inode, .. }
@@ -216,7 +216,7 @@ pub enum VoterRole {
     Learner,
 }
 
-/// A voter, as the leader sees it.
+/// The status of a Raft voter, as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
 pub struct VoterStatus {
     /// The voter's id, which is never reused.
@@ -565,7 +565,7 @@ pub struct Totals {
 }
 
 impl Totals {
-    /// The totals of one process.
+    /// Sums up the counters of one process's cores, and adds the process's S3 requests.
     pub fn of(cores: &[CoreStats], s3: S3Requests) -> Self {
         let sum = |of: fn(&CoreStats) -> u64| cores.iter().map(of).fold(0, u64::saturating_add);
         Self {

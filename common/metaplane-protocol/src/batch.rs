@@ -27,7 +27,7 @@ pub const ALL: InodeId = InodeId::ROOT;
 /// The text of an `Again` error when the directory is delegated to another session.
 pub const DELEGATED: &str = "delegated";
 /// Size of a change in bytes, without its name and its inline data.
-const CHANGE_BYTES: usize = 160;
+const CHANGE_OVERHEAD_BYTES: usize = 160;
 
 /// The attributes of an inode that a client sets locally while it holds the directory's delegation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -89,7 +89,8 @@ pub enum Act {
         lineage: Lineage,
         /// The new attributes.
         stat: Stat,
-        /// The inline data of a file that was created without any.
+        /// The content of a small file that an earlier change created while the file was still
+        /// open.
         inline_data: Option<InlineData>,
     },
     /// Removes a name, unless another program has replaced its object in S3, or has added an object
@@ -133,7 +134,7 @@ impl Change {
 
     /// An upper bound on the size of the change in a request.
     pub fn bytes(&self) -> usize {
-        CHANGE_BYTES
+        CHANGE_OVERHEAD_BYTES
             + self.name().map_or(0, <[u8]>::len)
             + self.inline_data().map_or(0, |b| b.0.len())
     }

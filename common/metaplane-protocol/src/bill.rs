@@ -40,16 +40,16 @@ impl Used {
     /// The sum of two usages.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
-        self.with(other, u128::saturating_add)
+        self.combine_with(other, u128::saturating_add)
     }
 
     /// The usage that was added since the earlier value `before`.
     #[must_use]
     pub fn since(self, before: Self) -> Self {
-        self.with(before, u128::saturating_sub)
+        self.combine_with(before, u128::saturating_sub)
     }
 
-    fn with(self, other: Self, f: fn(u128, u128) -> u128) -> Self {
+    fn combine_with(self, other: Self, f: fn(u128, u128) -> u128) -> Self {
         let (stored, device) = (f(self.stored, other.stored), f(self.device, other.device));
         Self { stored, device, memory: f(self.memory, other.memory) }
     }

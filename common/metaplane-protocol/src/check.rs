@@ -34,7 +34,7 @@ pub enum Rule {
     /// Each directory entry refers to an existing inode, and that inode records the same name and
     /// directory.
     Name,
-    /// An inode with a name is listed in its directory.
+    /// Each inode that has a name is listed in its parent directory.
     Orphan,
     /// Each directory is reachable from the root directory.
     Loop,
@@ -212,7 +212,7 @@ pub struct Strays {
     pub compared: u64,
     /// The dirty data that the namespace doesn't know of, sorted.
     pub strays: Vec<Stray>,
-    /// Cores that didn't answer, and why.
+    /// One message for each core that didn't answer, with the reason.
     pub silent: Vec<String>,
 }
 

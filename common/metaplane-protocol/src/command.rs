@@ -99,7 +99,7 @@ pub enum Command {
         pg: PgId,
         /// The epoch in which the placement group's last primary was frozen.
         from: PgEpoch,
-        /// Writes that were applied in that epoch.
+        /// One deduplication entry for each write that was applied in the epoch `from`.
         entries: Vec<WindowEntry>,
     },
     /// Sets the members of a placement group. Increments the group's epoch and the cluster map's

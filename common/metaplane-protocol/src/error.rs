@@ -38,7 +38,7 @@ pub enum FsError {
     /// EXDEV.
     #[error("can't be moved in one step: copy and delete instead")]
     CrossDevice,
-    /// ESTALE: the inode is gone, or its lineage changed.
+    /// ESTALE: the inode no longer exists, or another program has replaced its object in S3.
     #[error("stale file handle")]
     Stale,
     /// ENOSPC.

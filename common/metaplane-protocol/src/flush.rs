@@ -31,8 +31,8 @@ pub const SHORT_LIVED_PUT_S: u64 = 40;
 /// request's body. So a larger PUT may take effect long after it has expired, unless its sender is
 /// known to have stopped.
 pub const SHORT_LIVED_PUT_BYTES_MAX: u64 = 1 << 20;
-/// A short-lived PUT takes effect within this many ms, or never: [`SHORT_LIVED_PUT_S`], plus 10 s for
-/// S3's work on a request that it has accepted.
+/// A short-lived PUT takes effect within this many ms, or never: [`SHORT_LIVED_PUT_S`], plus 10 s
+/// for S3's work on a request that it has accepted.
 pub const SHORT_LIVED_PUT_LANDS_MS: u64 = (SHORT_LIVED_PUT_S + 10) * 1_000;
 
 /// The combined replies of all primaries that sealed an inode.
@@ -49,8 +49,8 @@ pub struct SealedInode {
     pub high_water: u64,
     /// 128 random bits from the leader, which identify this attempt to write the S3 object.
     pub nonce: u128,
-    /// When the PUT expires: [`SHORT_LIVED_PUT_S`] from now, in seconds since 1970 by S3's clock. `None`:
-    /// S3 doesn't support short-lived requests.
+    /// When the PUT expires: [`SHORT_LIVED_PUT_S`] from now, in seconds since 1970 by S3's clock.
+    /// `None`: S3 doesn't support short-lived requests.
     pub expires_s: Option<u64>,
 }
 
@@ -159,7 +159,7 @@ impl StorePlan {
     }
 }
 
-/// A multipart upload of this cluster.
+/// A multipart upload that this cluster has started in S3.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Archive, Serialize, Deserialize)]
 pub struct Upload {
     /// The upload's S3 key, relative to the cluster's prefix.
@@ -497,7 +497,7 @@ pub enum Notice {
 }
 
 impl Notice {
-    /// The inode that the notice is about.
+    /// Returns the inode whose primaries get this message.
     pub const fn inode(&self) -> InodeId {
         match self {
             Self::FlushDone { inode, .. }
@@ -566,7 +566,7 @@ pub struct Adopt {
     /// Lineage of the inode when the leader checked the bucket. If the lineage has changed since,
     /// the command does nothing.
     pub lineage: Lineage,
-    /// Etag of the object that the file had.
+    /// The etag of the file's object before the other program's change.
     pub old_etag: Option<String>,
     /// The object at the key now; `None`: the object is gone.
     pub object: Option<ForeignObject>,

@@ -9,11 +9,11 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// Time between two samples of the cluster's load, in ms.
 pub const SAMPLE_MS: u64 = 2_000;
-/// Samples and decisions are forgotten at this age.
+/// Maximum age of the load samples and sizing decisions that are kept, in ms.
 pub const KEPT_MS: u64 = 3_600_000;
-/// Age in ms from which samples are merged, to one per [`THIN_MS`].
-const FINE_MS: u64 = 300_000;
-const THIN_MS: u64 = 10_000;
+/// Age in ms from which samples are merged, to one per [`MERGED_SAMPLE_INTERVAL_MS`].
+const FULL_RESOLUTION_AGE_MS: u64 = 300_000;
+const MERGED_SAMPLE_INTERVAL_MS: u64 = 10_000;
 /// Maximum number of samples. An hour has fewer, unless the clock is wrong.
 const SAMPLES_MAX: usize = 600;
 /// Maximum number of sizing decisions that are kept. Beyond it, the oldest are dropped.
@@ -26,7 +26,7 @@ const REASON_CHARS_MAX: usize = 200;
 pub struct Sample {
     /// The time of the sample, in ms since 1970.
     pub at_ms: u64,
-    /// Data nodes that serve, or still drain.
+    /// Number of data nodes that are active, or still draining.
     pub nodes: u32,
     /// The peak of dirty bytes since the previous sample.
     pub dirty_bytes: u64,
@@ -70,8 +70,9 @@ impl History {
         self.decisions.retain(|decision| age(decision.at_ms) <= KEPT_MS);
         self.samples.retain(|old| old.at_ms < sample.at_ms && age(old.at_ms) <= KEPT_MS);
         self.samples.dedup_by(|later, earlier| {
-            let is_merged =
-                age(later.at_ms) > FINE_MS && later.at_ms / THIN_MS == earlier.at_ms / THIN_MS;
+            let is_merged = age(later.at_ms) > FULL_RESOLUTION_AGE_MS
+                && later.at_ms / MERGED_SAMPLE_INTERVAL_MS
+                    == earlier.at_ms / MERGED_SAMPLE_INTERVAL_MS;
             if is_merged {
                 let dirty_bytes = later.dirty_bytes.max(earlier.dirty_bytes);
                 let s3_failing = later.s3_failing || earlier.s3_failing;
@@ -128,7 +129,7 @@ mod tests {
         let samples = &history.samples;
         assert!(samples.len() < SAMPLES_MAX, "{}", samples.len());
         let span_ms = samples[samples.len() - 1].at_ms - samples[0].at_ms;
-        assert!((KEPT_MS - THIN_MS..=KEPT_MS).contains(&span_ms), "{span_ms}");
+        assert!((KEPT_MS - MERGED_SAMPLE_INTERVAL_MS..=KEPT_MS).contains(&span_ms), "{span_ms}");
         assert_eq!(history.growth(|totals| totals.read_bytes), span_ms);
         assert_eq!(samples.iter().map(|sample| sample.dirty_bytes).sum::<u64>(), 1);
         assert_eq!(history.decisions, []);

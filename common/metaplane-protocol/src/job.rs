@@ -72,7 +72,7 @@ pub struct JobInfo {
     pub number: u64,
     /// The job's label, which needn't be unique.
     pub label: String,
-    /// Its directory.
+    /// The job's directory.
     pub dir: InodeId,
     /// The job's volume id, which also encodes the job's owner.
     pub volume: VolumeId,

@@ -1,5 +1,5 @@
-//! Leases on the inodes in clients' caches (docs/change/PROTOCOL.md, R52 to R55): the messages and the
-//! times on which clients and the leader agree.
+//! Leases on the inodes in clients' caches (docs/change/PROTOCOL.md, R52 to R55): the messages and
+//! the times on which clients and the leader agree.
 //!
 //! A client answers from its cache (`client/src/lease`) without a request, and never with old data.
 //! The leader (`metaplane/voter/src/leases`) notes the data that each client got, and recalls it
@@ -22,12 +22,12 @@ pub const LEASE: Duration = Duration::from_millis(1_000);
 pub const DRIFT: Duration = Duration::from_millis(50);
 /// How long a leader delays its reply to a [`Watch`] call while it has nothing to report.
 pub const HOLD: Duration = Duration::from_millis(300);
-/// Maximum number of recalls in one reply.
+/// Maximum number of recalled inodes in one reply to a [`Watch`] call.
 pub const RECALLS_MAX: usize = 1_000;
 
 /// Maximum number of open leases of one session.
 pub const OPEN_LEASES_PER_SESSION_MAX: usize = 65_536;
-/// Maximum number of files that one [`Watch`] call returns.
+/// Maximum number of open leases that a client returns in one [`Watch`] call.
 pub const RETURNED_MAX: usize = 8_192;
 
 /// The bit position of the metadata shard's number within cache epochs and lease numbers. A client
@@ -63,7 +63,7 @@ pub struct Changed {
     /// Attributes of the directories in which the operation changed names, and of the inode that it
     /// changed.
     pub attrs: Vec<Attr>,
-    /// The inode of the name that the operation added.
+    /// The attributes of the inode whose directory entry the operation added, if any.
     pub entry: Option<Attr>,
 }
 

@@ -7,8 +7,8 @@
 //!
 //! A create, for example, is an `Op::Create` (`op`) in a `Request::Mutate`. `shards` says which
 //! metadata shard gets it. There `rights` says what a token needs for it, according to the users
-//! and volumes of `user_table`, and `touches` lists the names that it concerns. The leader wraps it in
-//! a `command` for the log. The reply has the file's `attr`, or an `error`, and `lease` lets the
+//! and volumes of `user_table`, and `touches` lists the names that it concerns. The leader wraps it
+//! in a `command` for the log. The reply has the file's `attr`, or an `error`, and `lease` lets the
 //! client cache it. Later the leader stores the file in S3, with the plans and results of `flush`.
 //! In a delegated directory, the same create is one change of a `batch`.
 //!

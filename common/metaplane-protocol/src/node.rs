@@ -58,7 +58,7 @@ pub enum NodeCall {
         upload_steps: u64,
         /// The node's wall-clock time.
         day: Time,
-        /// Version of the [`LiveSessions`] that the node has.
+        /// The version of the list of live sessions ([`LiveSessions`]) that the node has, if any.
         sessions: Option<u64>,
     },
 }

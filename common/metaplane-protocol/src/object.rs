@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 /// The extended attribute with a file's [`Headers`]. Mounts don't list it.
 pub const HEADERS: &[u8] = b"trusted.ebb.s3";
 /// The header that records the etag of the content that the [`OF_BYTES`] headers describe.
-const OF: &str = "ebb-of";
-/// Header with the checksum that a client sent.
+const CONTENT_ETAG_HEADER: &str = "ebb-of";
+/// The name of the stored header with the checksum that an S3 client sent with its upload.
 pub const CHECKSUM: &str = "ebb-sum";
 /// Header with the sizes and checksums of an upload's parts.
 pub const PARTS: &str = "ebb-parts";
@@ -98,7 +98,7 @@ impl Headers {
         while let (Some(name), Some(value)) = (fields.next(), fields.next()) {
             headers.insert(name, value);
         }
-        if headers.remove(OF).is_none_or(|of| of != etag.to_string()) {
+        if headers.remove(CONTENT_ETAG_HEADER).is_none_or(|of| of != etag.to_string()) {
             headers.retain(|name, _| !OF_BYTES.contains(&name.as_str()));
         }
         Self(headers)
@@ -109,7 +109,7 @@ impl Headers {
     pub fn record(&self, etag: Etag) -> Option<Vec<u8>> {
         let of = OF_BYTES.iter().any(|name| self.0.contains_key(*name)).then(|| etag.to_string());
         let fields = self.0.iter().flat_map(|(name, value)| [name.as_str(), value]);
-        let fields = fields.chain(of.iter().flat_map(|of| [OF, of]));
+        let fields = fields.chain(of.iter().flat_map(|of| [CONTENT_ETAG_HEADER, of]));
         let fields: Vec<_> = fields.map(|f| f.replace('~', "~0").replace('|', "~1")).collect();
         (!fields.is_empty()).then(|| fields.join("|").into_bytes())
     }

@@ -42,7 +42,7 @@ pub enum Op {
         uid: u32,
         /// The owning group's id.
         gid: u32,
-        /// O_EXCL.
+        /// Whether the create fails if the name exists (O_EXCL).
         exclusive: bool,
         /// How the file is opened.
         open: OpenMode,
@@ -370,7 +370,7 @@ pub struct Opened {
     pub attr: Attr,
     /// The handle.
     pub handle: HandleId,
-    /// The grant, of the mode that the client asked for.
+    /// The grant to read or write the file on data nodes, as the client asked.
     pub grant: SignedGrant,
     /// Whether Create made the file.
     pub created: bool,

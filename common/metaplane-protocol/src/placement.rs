@@ -29,7 +29,7 @@ pub fn spread(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMap<PgId, CoreRef> 
     let mut placed = BTreeMap::new();
     for pool in groups.chunks(per_pool) {
         let is_in_memory = !memory.is_empty() && map.is_for_memory(pool[0].0);
-        let shares = shares(per_pool, if is_in_memory { &memory } else { &devices });
+        let shares = group_counts_per_core(per_pool, if is_in_memory { &memory } else { &devices });
         let (mut room, mut surplus) = (shares.clone(), Vec::new());
         for &(pg, now) in pool {
             match now.and_then(|core| Some((core, room.get_mut(&core)?))) {
@@ -52,7 +52,7 @@ pub fn spread(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMap<PgId, CoreRef> 
 
 /// How many of `groups` each core should have. Nodes count by capacity. With this method
 /// (Sainte-Laguë, 1910) no share grows when a node joins, and none shrinks when a node leaves.
-fn shares(groups: usize, nodes: &[&NodeInfo]) -> BTreeMap<CoreRef, usize> {
+fn group_counts_per_core(groups: usize, nodes: &[&NodeInfo]) -> BTreeMap<CoreRef, usize> {
     let mut counts: Vec<_> = nodes.iter().map(|node| (*node, 0_usize)).collect();
     let claim =
         |(node, has): &(&NodeInfo, usize)| node.capacity_bytes.max(1) as f64 / (2 * has + 1) as f64;
@@ -75,16 +75,18 @@ fn shares(groups: usize, nodes: &[&NodeInfo]) -> BTreeMap<CoreRef, usize> {
 }
 
 /// SplitMix64's finaliser.
-pub(crate) fn mix(mut z: u64) -> u64 {
+pub(crate) fn splitmix64(mut z: u64) -> u64 {
     z = z.wrapping_add(0x9e37_79b9_7f4a_7c15);
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     z ^ (z >> 31)
 }
 
-fn score(pg: PgId, member: CoreRef, weight: f64) -> f64 {
-    let h =
-        mix(mix(u64::from(pg.0)) ^ mix(u64::from(member.node.0) << 16 | u64::from(member.core.0)));
+fn rendezvous_score(pg: PgId, member: CoreRef, weight: f64) -> f64 {
+    let h = splitmix64(
+        splitmix64(u64::from(pg.0))
+            ^ splitmix64(u64::from(member.node.0) << 16 | u64::from(member.core.0)),
+    );
     // Maps the hash's upper 53 bits to a number strictly between 0 and 1.
     let u = ((h >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
     -weight / u.ln()
@@ -92,13 +94,13 @@ fn score(pg: PgId, member: CoreRef, weight: f64) -> f64 {
 
 /// The core with the best score for a placement group; `None` without nodes. Nodes count by
 /// capacity.
-fn primary_of(pg: PgId, nodes: &[&NodeInfo]) -> Option<CoreRef> {
+fn best_core_for_group(pg: PgId, nodes: &[&NodeInfo]) -> Option<CoreRef> {
     let mut best: Option<(f64, CoreRef)> = None;
     for node in nodes {
         let weight = node.capacity_bytes.max(1) as f64 / node.ports.len().max(1) as f64;
         for core in 0..node.ports.len() {
             let member = CoreRef { node: node.id, core: CoreId(core as u16) };
-            let s = score(pg, member, weight);
+            let s = rendezvous_score(pg, member, weight);
             if best.is_none_or(|(b, r)| s > b || (s == b && member < r)) {
                 best = Some((s, member));
             }
@@ -112,9 +114,9 @@ fn primary_of(pg: PgId, nodes: &[&NodeInfo]) -> Option<CoreRef> {
 pub fn members_of(pg: PgId, nodes: &[&NodeInfo], count: usize) -> Vec<CoreRef> {
     let mut best: Vec<(f64, CoreRef)> = Vec::with_capacity(nodes.len());
     for node in nodes.iter().filter(|node| node.medium() == Medium::Device) {
-        let Some(member) = primary_of(pg, &[node]) else { continue };
+        let Some(member) = best_core_for_group(pg, &[node]) else { continue };
         let weight = node.capacity_bytes.max(1) as f64 / node.ports.len().max(1) as f64;
-        best.push((score(pg, member, weight), member));
+        best.push((rendezvous_score(pg, member, weight), member));
     }
     best.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
     best.into_iter().map(|(_, member)| member).take(count).collect()
@@ -139,7 +141,7 @@ mod tests {
 
     fn place(nodes: &[NodeInfo]) -> HashMap<PgId, CoreRef> {
         let refs: Vec<_> = nodes.iter().collect();
-        (0..4096).map(|i| (PgId(i), primary_of(PgId(i), &refs).expect("nodes"))).collect()
+        (0..4096).map(|i| (PgId(i), best_core_for_group(PgId(i), &refs).expect("nodes"))).collect()
     }
 
     #[test]
@@ -162,7 +164,7 @@ mod tests {
         let wanted = |map: &ClusterMap| spread(map, &map.nodes.iter().collect::<Vec<_>>());
         let goal = wanted(map);
         let mut order: Vec<_> = goal.iter().collect();
-        order.sort_by_key(|(pg, _)| mix(seed ^ u64::from(pg.0)));
+        order.sort_by_key(|(pg, _)| splitmix64(seed ^ u64::from(pg.0)));
         let mut moves = Vec::new();
         for (pg, to) in order {
             let entry = &mut map.pgs[usize::from(pg.0)];
@@ -182,7 +184,7 @@ mod tests {
             let pgs = vec![PgEntry::default(); 64];
             let mut map = ClusterMap { per_pool: 64, pgs, ..ClusterMap::default() };
             for id in 1..30 {
-                let random = mix(seed << 8 | u64::from(id)) as usize;
+                let random = splitmix64(seed << 8 | u64::from(id)) as usize;
                 let changed = if map.nodes.len() > 1 && random.is_multiple_of(3) {
                     map.nodes.remove(random / 3 % map.nodes.len()).id
                 } else {
@@ -204,7 +206,7 @@ mod tests {
 
     #[test]
     fn a_larger_node_has_a_larger_share() {
-        let shares = shares(64, &[&node(1, 1, 100), &node(2, 2, 300)]);
+        let shares = group_counts_per_core(64, &[&node(1, 1, 100), &node(2, 2, 300)]);
         assert_eq!(shares.into_values().collect::<Vec<_>>(), [16, 24, 24]);
     }
 
@@ -217,7 +219,7 @@ mod tests {
 
     #[test]
     fn a_group_has_no_primary_without_nodes() {
-        assert_eq!(primary_of(PgId(1), &[]), None);
+        assert_eq!(best_core_for_group(PgId(1), &[]), None);
     }
 
     #[test]
@@ -229,10 +231,10 @@ mod tests {
             let members = members_of(pg, &refs, 2);
             assert_eq!(members.len(), 2);
             assert_ne!(members[0].node, members[1].node);
-            assert_eq!(Some(members[0]), primary_of(pg, &refs));
+            assert_eq!(Some(members[0]), best_core_for_group(pg, &refs));
             let without: Vec<_> =
                 refs.iter().copied().filter(|n| n.id != members[0].node).collect();
-            assert_eq!(Some(members[1]), primary_of(pg, &without), "the next primary");
+            assert_eq!(Some(members[1]), best_core_for_group(pg, &without), "the next primary");
             members.iter().for_each(|m| *held.entry(m.node).or_default() += 1);
         }
         assert!(held.values().all(|n| (1800..2300).contains(n)), "{held:?}");

@@ -54,7 +54,7 @@ pub enum Query {
     Parent(InodeId),
     /// The cluster map, if it is newer than `have`. Reply [`QueryReply::Map`].
     Map {
-        /// Version that the caller has.
+        /// The version of the cluster map that the caller already has.
         have: MapVersion,
         /// Whether to start data nodes, because the caller needs data of a placement group that has
         /// no member.
@@ -75,7 +75,8 @@ pub enum Query {
     Closing(InodeId),
     /// Reads an inode's extended attributes. Reply [`QueryReply::Xattrs`].
     Xattrs(InodeId),
-    /// Whether an inode is write-through (docs/change/PROTOCOL.md, R109). Reply [`QueryReply::IsWriteThrough`].
+    /// Whether an inode is write-through (docs/change/PROTOCOL.md, R109). Reply
+    /// [`QueryReply::IsWriteThrough`].
     IsWriteThrough(InodeId),
     /// Opens a file for reading under an open lease. Unlike a handle, an open lease is kept in the
     /// leader's memory and needs no log entry (docs/change/PROTOCOL.md, R59). Also grants open
@@ -249,7 +250,7 @@ pub struct Fetched {
     pub lease: Lease,
     /// The file of the query.
     pub file: LeasedFile,
-    /// Files that may be opened next.
+    /// Prefetched files, which the client may open next without a request.
     pub ahead: Vec<LeasedFile>,
     /// Directories, each with all its entries; at most [`PAGE_ENTRIES_MAX`] entries in all.
     pub listings: Vec<(InodeId, Vec<DirEntry>)>,

@@ -176,7 +176,7 @@ pub enum Need {
     Inode(InodeId, Right),
     /// A right in the volume of the file that one of the session's handles has open.
     Handle(HandleId, Right),
-    /// The right to change this job.
+    /// The right to hold or end the job with this number.
     Job(u64),
     /// The right to begin a job.
     NewJob,
@@ -266,7 +266,7 @@ impl Op {
 }
 
 impl Query {
-    /// What a token needs for this query.
+    /// Returns the permission that a token needs for this query, if any.
     pub fn needs(&self) -> Option<Need> {
         match self {
             Self::Lookup { parent: inode, .. }
@@ -293,7 +293,7 @@ impl Query {
 }
 
 impl AdminCall {
-    /// What a token needs for this call.
+    /// Returns the permission that a token needs for this call, if any.
     pub fn needs(&self) -> Option<Need> {
         match self {
             Self::Store { inode } | Self::Warm { inode } => Some(Need::Inode(*inode, Right::Read)),

@@ -14,7 +14,7 @@ use crate::command::Prepare;
 use crate::job::{JobTotals, RESERVED};
 use crate::lease::Lease;
 use crate::op::{Name, Op};
-use crate::placement::mix;
+use crate::placement::splitmix64;
 use crate::query::{DirEntry, Query};
 use crate::rights::Holder;
 use crate::user_table::{UserTable, VolumeUse};
@@ -76,7 +76,7 @@ impl Shard {
 pub fn of_name(name: &[u8], count: u8) -> u8 {
     let hash = |h: u64, byte: &u8| (h ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     let name = name.iter().fold(0xcbf2_9ce4_8422_2325, hash);
-    (0..count).max_by_key(|shard| mix(name ^ mix(u64::from(*shard)))).unwrap_or(0)
+    (0..count).max_by_key(|shard| splitmix64(name ^ splitmix64(u64::from(*shard)))).unwrap_or(0)
 }
 
 /// The metadata shard in which an inode was made.

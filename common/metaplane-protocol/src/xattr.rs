@@ -59,11 +59,11 @@ pub fn copies_of(xattrs: &Xattrs) -> Option<Copies> {
 
 /// The attribute that set a quota in earlier versions. Setting it is refused now, so that no script
 /// relies on a quota that isn't enforced.
-const QUOTA: &[u8] = b"trusted.ebb.quota";
+const OBSOLETE_QUOTA_XATTR: &[u8] = b"trusted.ebb.quota";
 
-/// Whether a token needs an operator's rights to change this attribute (docs/change/PROTOCOL.md, R120).
-/// [`REPLICAS`] and [`OUTSIDE`] need them because they consume shared resources: space on nodes,
-/// and requests to S3.
+/// Whether a token needs an operator's rights to change this attribute (docs/change/PROTOCOL.md,
+/// R120). [`REPLICAS`] and [`OUTSIDE`] need them because they consume shared resources: space on
+/// nodes, and requests to S3.
 pub fn is_for_operators(name: &[u8]) -> bool {
     name.starts_with(b"trusted.") || name == REPLICAS || name == OUTSIDE
 }
@@ -172,7 +172,7 @@ pub fn change(
                 .into(),
         ));
     }
-    if name == QUOTA && value.is_some() {
+    if name == OBSOLETE_QUOTA_XATTR && value.is_some() {
         return Err(FsError::Invalid("a quota belongs to a volume: see `ebb volume`".into()));
     }
     if name == OUTSIDE && value.is_some_and(|v| outside_ms_of_text(v).is_none()) {
@@ -209,7 +209,7 @@ pub fn change(
 
 /// Returns the length in bytes of the text that [`text`] would produce.
 pub fn text_bytes(xattrs: &Xattrs) -> usize {
-    let items: usize = xattrs.iter().map(|(name, value)| item_bytes(name, value) + 1).sum();
+    let items: usize = xattrs.iter().map(|(name, value)| encoded_xattr_len(name, value) + 1).sum();
     items.saturating_sub(1)
 }
 
@@ -220,13 +220,13 @@ pub fn text(xattrs: &Xattrs) -> String {
         if !text.is_empty() {
             text.push(',');
         }
-        push_plain(&mut text, name);
+        push_escaped(&mut text, name);
         if is_shorter_in_base64(value) {
             text.push(':');
             BASE64.encode_string(value, &mut text);
         } else {
             text.push('=');
-            push_plain(&mut text, value);
+            push_escaped(&mut text, value);
         }
     }
     text
@@ -241,10 +241,10 @@ pub fn of_text(text: &str) -> Option<Xattrs> {
     let mut xattrs = Xattrs::new();
     for item in text.split(',').filter(|_| !text.is_empty()) {
         let at = item.find(['=', ':'])?;
-        let (name, value) = (plain(&item[..at])?, &item[at + 1..]);
+        let (name, value) = (unescape(&item[..at])?, &item[at + 1..]);
         let value = match item.as_bytes()[at] {
             b':' => BASE64.decode(value).ok()?,
-            _ => plain(value)?,
+            _ => unescape(value)?,
         };
         check_name(&name).ok()?;
         xattrs.push((name, value));
@@ -254,29 +254,29 @@ pub fn of_text(text: &str) -> Option<Xattrs> {
     is_unique.then_some(xattrs)
 }
 
-fn is_plain(byte: u8) -> bool {
+fn needs_no_escape(byte: u8) -> bool {
     byte.is_ascii_graphic() && !b"%,=:?\"\\".contains(&byte)
 }
 
-fn plain_bytes(bytes: &[u8]) -> usize {
-    bytes.iter().map(|&b| if is_plain(b) { 1 } else { 3 }).sum()
+fn escaped_len(bytes: &[u8]) -> usize {
+    bytes.iter().map(|&b| if needs_no_escape(b) { 1 } else { 3 }).sum()
 }
 
-fn base64_bytes(bytes: &[u8]) -> usize {
+fn base64_len(bytes: &[u8]) -> usize {
     (bytes.len() * 4).div_ceil(3)
 }
 
 fn is_shorter_in_base64(value: &[u8]) -> bool {
-    base64_bytes(value) < plain_bytes(value)
+    base64_len(value) < escaped_len(value)
 }
 
-fn item_bytes(name: &[u8], value: &[u8]) -> usize {
-    plain_bytes(name) + 1 + base64_bytes(value).min(plain_bytes(value))
+fn encoded_xattr_len(name: &[u8], value: &[u8]) -> usize {
+    escaped_len(name) + 1 + base64_len(value).min(escaped_len(value))
 }
 
-fn push_plain(text: &mut String, bytes: &[u8]) {
+fn push_escaped(text: &mut String, bytes: &[u8]) {
     for &byte in bytes {
-        if is_plain(byte) {
+        if needs_no_escape(byte) {
             text.push(char::from(byte));
         } else {
             text.push('%');
@@ -287,13 +287,13 @@ fn push_plain(text: &mut String, bytes: &[u8]) {
     }
 }
 
-fn plain(text: &str) -> Option<Vec<u8>> {
+fn unescape(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((&byte, after)) = rest.split_first() {
         rest = after;
         if byte != b'%' {
-            is_plain(byte).then(|| bytes.push(byte))?;
+            needs_no_escape(byte).then(|| bytes.push(byte))?;
             continue;
         }
         let (two, after) = rest.split_at_checked(2)?;

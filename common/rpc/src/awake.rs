@@ -2,8 +2,8 @@
 //!
 //! A process that was stopped, swapped out or frozen with its machine has received nothing
 //! meanwhile. By the machine's clock all its peers would have timed out. So a thread ticks, and
-//! this clock never gets more than [`LEAD`] ahead of the last tick. The time is thus correct right
-//! after a stall, even before the next tick.
+//! this clock never gets more than [`AHEAD_OF_TICK_MAX`] ahead of the last tick. The time is thus
+//! correct right after a stall, even before the next tick.
 //!
 //! An overloaded server also reads its peers' messages too late, or not at all. So in a server the
 //! tokio runtime ticks instead of the thread, and only while its tasks run without much delay.
@@ -22,46 +22,49 @@ use std::time::Duration;
 
 /// Interval at which a thread or a runtime task ticks the clock, which proves that the process is
 /// running.
-const TICK: Duration = Duration::from_millis(250);
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time by which the clock may run ahead of its last tick. So a stall of the process counts
 /// against timeouts for at most this time.
-const LEAD: Duration = Duration::from_secs(1);
+const AHEAD_OF_TICK_MAX: Duration = Duration::from_secs(1);
 
-/// Maximum time that a task may need to be scheduled [`STEPS`] times. Beyond it, the tokio runtime
-/// counts as overloaded. Connecting and sending a heartbeat needs as many schedulings, and a data
-/// node has twice this time to do so.
-const LAG_MAX: Duration = Duration::from_millis(500);
-const STEPS: usize = 5;
+/// Maximum time that a task may need to be scheduled [`SCHEDULINGS_PER_CHECK`] times. Beyond it,
+/// the tokio runtime counts as overloaded. Connecting and sending a heartbeat needs as many
+/// schedulings, and a data node has twice this time to do so.
+const SCHEDULING_DELAY_MAX: Duration = Duration::from_millis(500);
+const SCHEDULINGS_PER_CHECK: usize = 5;
 /// Number of consecutive late ticks after which the server logs that it is overloaded. A single
 /// stall causes only one late tick.
-const LATE_TICKS_WARNED: u64 = 3;
+const LATE_TICKS_BEFORE_WARNING: u64 = 3;
 /// While the runtime is overloaded, only one tick in this many advances the clock, which leaves
 /// enough time to hear from a live peer. The clock must not stop for good, because a dead peer must
 /// be noticed eventually: the retries of that peer's clients may be the cause of the overload.
-const LATE_TICKS_PER_TICK: u64 = 8;
+const LATE_TICKS_PER_CLOCK_ADVANCE: u64 = 8;
 /// Minimum pause between two checks of a deadline. It prevents a busy loop while the clock is
 /// stopped.
-const RECHECK_MIN: Duration = Duration::from_millis(50);
+const DEADLINE_RECHECK_PAUSE_MIN: Duration = Duration::from_millis(50);
 
 /// A clock that excludes the time in which the process was stalled. Callers pass in the system's
 /// monotonic time, in ns.
-struct Clock {
+struct AwakeClock {
     /// Total duration of all stalls before the last tick, in ns.
     stalled_ns: AtomicU64,
     /// The reading at which the clock stops unless another tick comes first, in ns.
-    limit_ns: AtomicU64,
+    stops_at_ns: AtomicU64,
 }
 
-impl Clock {
+impl AwakeClock {
     fn new() -> Self {
-        Self { stalled_ns: AtomicU64::new(0), limit_ns: AtomicU64::new(LEAD.as_nanos() as u64) }
+        Self {
+            stalled_ns: AtomicU64::new(0),
+            stops_at_ns: AtomicU64::new(AHEAD_OF_TICK_MAX.as_nanos() as u64),
+        }
     }
 
     /// Returns the time that the process has run, and the total time of its stalls, in ns. The
     /// order of the loads keeps the clock from going back, wherever the calling thread is
     /// suspended.
     fn read(&self, machine_ns: impl FnOnce() -> u64) -> (u64, u64) {
-        let (limit, stalled) = (self.limit_ns.load(SeqCst), self.stalled_ns.load(SeqCst));
+        let (limit, stalled) = (self.stops_at_ns.load(SeqCst), self.stalled_ns.load(SeqCst));
         let machine = machine_ns();
         let awake = machine.saturating_sub(stalled).min(limit);
         (awake, machine - awake)
@@ -72,69 +75,69 @@ impl Clock {
     fn tick(&self, machine_ns: impl FnOnce() -> u64) {
         let (awake, stalled) = self.read(machine_ns);
         self.stalled_ns.store(stalled, SeqCst);
-        self.limit_ns.store(awake + LEAD.as_nanos() as u64, SeqCst);
+        self.stops_at_ns.store(awake + AHEAD_OF_TICK_MAX.as_nanos() as u64, SeqCst);
     }
 }
 
 /// The process-wide clock, and the state of the thread or task that ticks it.
-struct Process {
-    begun: std::time::Instant,
-    clock: Clock,
+struct ProcessClock {
+    started_at: std::time::Instant,
+    clock: AwakeClock,
     /// Whether a tokio task ticks the clock, in place of the dedicated thread.
-    has_runtime: AtomicBool,
+    is_ticked_by_runtime: AtomicBool,
     /// The id of the process that has started the ticking thread. A forked child sees another id
     /// than its own, and starts a new thread.
-    started_by: AtomicU32,
+    tick_thread_pid: AtomicU32,
     /// The id of the process while one of its threads is ticking the clock, and otherwise 0. Serves
     /// as a lock that a forked child can ignore.
-    ticking: AtomicU32,
+    ticking_pid: AtomicU32,
 }
 
-static PROCESS: LazyLock<Process> = LazyLock::new(|| Process {
-    begun: std::time::Instant::now(),
-    clock: Clock::new(),
-    has_runtime: AtomicBool::new(false),
-    started_by: AtomicU32::new(0),
-    ticking: AtomicU32::new(0),
+static PROCESS_CLOCK: LazyLock<ProcessClock> = LazyLock::new(|| ProcessClock {
+    started_at: std::time::Instant::now(),
+    clock: AwakeClock::new(),
+    is_ticked_by_runtime: AtomicBool::new(false),
+    tick_thread_pid: AtomicU32::new(0),
+    ticking_pid: AtomicU32::new(0),
 });
 
-impl Process {
+impl ProcessClock {
     fn machine_ns(&self) -> u64 {
-        self.begun.elapsed().as_nanos() as u64
+        self.started_at.elapsed().as_nanos() as u64
     }
 
     fn read(&'static self) -> (u64, u64) {
         let (awake, stalled) = self.clock.read(|| self.machine_ns());
-        if awake >= self.clock.limit_ns.load(SeqCst) || self.started_by.load(SeqCst) == 0 {
-            self.start();
+        if awake >= self.clock.stops_at_ns.load(SeqCst) || self.tick_thread_pid.load(SeqCst) == 0 {
+            self.start_tick_thread();
         }
         (awake, stalled)
     }
 
     /// Starts the thread that ticks the clock, unless this process has started it already.
-    fn start(&'static self) {
+    fn start_tick_thread(&'static self) {
         let pid = std::process::id();
-        if self.started_by.swap(pid, SeqCst) == pid {
+        if self.tick_thread_pid.swap(pid, SeqCst) == pid {
             return;
         }
         let ticks = std::thread::Builder::new().name("ebb-awake".into()).spawn(|| {
-            while !self.has_runtime.load(SeqCst) {
+            while !self.is_ticked_by_runtime.load(SeqCst) {
                 self.tick();
-                std::thread::sleep(TICK);
+                std::thread::sleep(TICK_INTERVAL);
             }
         });
         if let Err(error) = ticks {
             tracing::warn!(%error, "no thread for the clock: stalls count against deadlines");
-            self.clock.limit_ns.store(u64::MAX, SeqCst);
+            self.clock.stops_at_ns.store(u64::MAX, SeqCst);
         }
     }
 
     /// Ticks the clock, unless another thread of this process is doing so right now.
     fn tick(&self) {
         let pid = std::process::id();
-        if self.ticking.swap(pid, SeqCst) != pid {
+        if self.ticking_pid.swap(pid, SeqCst) != pid {
             self.clock.tick(|| self.machine_ns());
-            self.ticking.store(0, SeqCst);
+            self.ticking_pid.store(0, SeqCst);
         }
     }
 }
@@ -144,28 +147,28 @@ impl Process {
 /// disk that hangs, and too many clients. The runtime must live as long as the process.
 pub fn follow_runtime() {
     tokio::spawn(async {
-        PROCESS.has_runtime.store(true, SeqCst);
+        PROCESS_CLOCK.is_ticked_by_runtime.store(true, SeqCst);
         let mut late_ticks = 0;
         loop {
-            if late_ticks % LATE_TICKS_PER_TICK == 0 {
-                PROCESS.tick();
+            if late_ticks % LATE_TICKS_PER_CLOCK_ADVANCE == 0 {
+                PROCESS_CLOCK.tick();
             }
-            if late_ticks == LATE_TICKS_WARNED {
+            if late_ticks == LATE_TICKS_BEFORE_WARNING {
                 tracing::warn!("this server can't keep up; until it does, its timeouts are longer");
             }
-            let due = std::time::Instant::now() + TICK;
-            tokio::time::sleep(TICK).await;
-            for _ in 1..STEPS {
+            let due = std::time::Instant::now() + TICK_INTERVAL;
+            tokio::time::sleep(TICK_INTERVAL).await;
+            for _ in 1..SCHEDULINGS_PER_CHECK {
                 tokio::task::yield_now().await;
             }
-            late_ticks = if due.elapsed() > LAG_MAX { late_ticks + 1 } else { 0 };
+            late_ticks = if due.elapsed() > SCHEDULING_DELAY_MAX { late_ticks + 1 } else { 0 };
         }
     });
 }
 
 /// Returns the total time for which this process has been stalled so far.
 pub fn stalled() -> Duration {
-    Duration::from_nanos(PROCESS.read().1)
+    Duration::from_nanos(PROCESS_CLOCK.read().1)
 }
 
 /// A point in time on a clock that stands still while this process is stalled.
@@ -175,7 +178,7 @@ pub struct Instant(Duration);
 impl Instant {
     /// The present time.
     pub fn now() -> Self {
-        Self(Duration::from_nanos(PROCESS.read().0))
+        Self(Duration::from_nanos(PROCESS_CLOCK.read().0))
     }
 
     /// Returns the time that this process has run since this instant, without stalls.
@@ -217,7 +220,7 @@ pub async fn timeout_at<F: Future>(deadline: Instant, work: F) -> Result<F::Outp
         match tokio::time::timeout(pause, &mut work).await {
             Ok(output) => return Ok(output),
             Err(_) if deadline.left().is_zero() => return Err(Elapsed),
-            Err(_) => pause = deadline.left().max(RECHECK_MIN),
+            Err(_) => pause = deadline.left().max(DEADLINE_RECHECK_PAUSE_MIN),
         }
     }
 }
@@ -230,7 +233,7 @@ mod tests {
 
     #[test]
     fn a_stall_counts_as_one_second_before_and_after_the_next_tick() {
-        let clock = Clock::new();
+        let clock = AwakeClock::new();
         for ms in (0..=10_000).step_by(250) {
             clock.tick(|| ms * MS);
         }

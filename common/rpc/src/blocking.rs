@@ -17,7 +17,7 @@ pub struct Stream {
 
 /// Sends `output`, and returns the next received bytes of the handshake. The result is empty if the
 /// connection has ended.
-fn exchange(socket: &mut TcpStream, output: &[u8]) -> Vec<u8> {
+fn send_then_receive(socket: &mut TcpStream, output: &[u8]) -> Vec<u8> {
     let mut input = vec![0; HANDSHAKE_BYTES_MAX];
     let n = socket.write_all(output).and_then(|()| socket.read(&mut input));
     input.truncate(n.unwrap_or(0));
@@ -36,7 +36,7 @@ impl Stream {
         };
         let mut handshake = ClientHandshake::new(identity, local, server)?;
         loop {
-            let input = exchange(&mut socket, &handshake.output());
+            let input = send_then_receive(&mut socket, &handshake.output());
             if let Some(welcome) = handshake.receive(&input)? {
                 return Ok(Self::new(socket, handshake.finish(&welcome)));
             }
@@ -52,7 +52,7 @@ impl Stream {
     ) -> Result<(Self, Hello), HandshakeError> {
         let mut handshake = port.answer()?;
         loop {
-            let input = exchange(&mut socket, &handshake.output());
+            let input = send_then_receive(&mut socket, &handshake.output());
             if let Some(hello) = handshake.receive(&input)? {
                 let (reply, tls) = handshake.welcome(clear && hello.ends.is_some())?;
                 socket.write_all(&reply).map_err(|_| HandshakeError::Closed)?;

@@ -5,7 +5,7 @@
 //! because only the caller knows which requests may be repeated.
 
 use crate::error::RpcError;
-use crate::frame::{Frame, READ_AHEAD_BYTES};
+use crate::frame::{CLIENT_READ_BUFFER_BYTES, Frame};
 use crate::handshake::{HandshakeError, Identity};
 use crate::socket::{ReadHalf, Socket};
 use crate::writer::FrameWriter;
@@ -26,27 +26,27 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of calls in flight on one connection. Further calls wait (I9).
-const IN_FLIGHT_MAX: usize = 256;
+const CALLS_IN_FLIGHT_MAX: usize = 256;
 /// Number of a connection's calls in flight that are reserved for lease renewals, so that other
 /// metadata requests can't block those (R150).
-const RENEWALS_RESERVED: usize = 16;
+const CALLS_RESERVED_FOR_RENEWALS: usize = 16;
 
 /// Number of calls in flight from which a new request is queued, so that it shares a system call
 /// with the requests of other callers.
-const CONCURRENT_CALLS_MIN: usize = 2;
+const CALLS_IN_FLIGHT_TO_BATCH_MIN: usize = 2;
 
 /// Number of times within a ping's timeout that the connection checks whether any bytes have
 /// arrived.
-const PING_CHECKS: u32 = 4;
+const CHECKS_PER_PING_TIMEOUT: u32 = 4;
 
 /// A client's connection to one server port. It carries many calls at once.
 #[derive(Clone)]
 pub struct Connection {
-    inner: Arc<Inner>,
+    inner: Arc<ConnectionState>,
 }
 
 /// A reference that does not keep the connection open.
-pub(crate) struct WeakConnection(std::sync::Weak<Inner>);
+pub(crate) struct WeakConnection(std::sync::Weak<ConnectionState>);
 
 impl WeakConnection {
     pub(crate) fn upgrade(&self) -> Option<Connection> {
@@ -54,38 +54,38 @@ impl WeakConnection {
     }
 }
 
-struct Inner {
+struct ConnectionState {
     address: String,
     cluster: ClusterId,
     is_encrypted: bool,
     writer: FrameWriter,
-    pending: Mutex<HashMap<u64, oneshot::Sender<Frame>>>,
-    next_id: AtomicU64,
+    pending_calls: Mutex<HashMap<u64, oneshot::Sender<Frame>>>,
+    next_request_id: AtomicU64,
     /// Number of bytes received from the peer so far.
-    received: Arc<AtomicU64>,
-    closed: AtomicBool,
-    in_flight: Semaphore,
-    /// Limits metadata requests other than lease renewals to fewer calls than `in_flight` allows,
-    /// so that a renewal can always be sent.
-    unreserved: Semaphore,
+    received_bytes: Arc<AtomicU64>,
+    is_closed: AtomicBool,
+    call_permits: Semaphore,
+    /// Limits metadata requests other than lease renewals to fewer calls than `call_permits`
+    /// allows, so that a renewal can always be sent.
+    non_renewal_permits: Semaphore,
     stop: CancellationToken,
 }
 
-impl Drop for Inner {
+impl Drop for ConnectionState {
     fn drop(&mut self) {
         self.stop.cancel();
     }
 }
 
-impl Inner {
-    fn pending(&self) -> std::sync::MutexGuard<'_, HashMap<u64, oneshot::Sender<Frame>>> {
-        self.pending.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+impl ConnectionState {
+    fn pending_calls(&self) -> std::sync::MutexGuard<'_, HashMap<u64, oneshot::Sender<Frame>>> {
+        self.pending_calls.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     /// Fails every call in flight by dropping its sender, and refuses new calls.
     fn close(&self) {
-        self.closed.store(true, Ordering::Release);
-        self.pending().clear();
+        self.is_closed.store(true, Ordering::Release);
+        self.pending_calls().clear();
     }
 
     fn closed_error(&self) -> RpcError {
@@ -93,11 +93,11 @@ impl Inner {
     }
 }
 
-/// When dropped, removes a call from `pending`, because its caller no longer waits.
-struct RemoveOnDrop<'a>(&'a Inner, u64);
-impl Drop for RemoveOnDrop<'_> {
+/// When dropped, removes a call from `pending_calls`, because its caller no longer waits.
+struct PendingCallGuard<'a>(&'a ConnectionState, u64);
+impl Drop for PendingCallGuard<'_> {
     fn drop(&mut self) {
-        self.0.pending().remove(&self.1);
+        self.0.pending_calls().remove(&self.1);
     }
 }
 
@@ -151,19 +151,19 @@ impl Connection {
             RpcError::Timeout { address: address.to_owned(), ms: timeout.as_millis() as u64 }
         })??;
         let is_encrypted = socket.is_encrypted();
-        let (read, write) = socket.split(READ_AHEAD_BYTES);
+        let (read, write) = socket.split(CLIENT_READ_BUFFER_BYTES);
         let stop = CancellationToken::new();
-        let inner = Arc::new(Inner {
+        let inner = Arc::new(ConnectionState {
             address: address.to_owned(),
             cluster,
             is_encrypted,
             writer: FrameWriter::new(write, stop.clone()),
-            pending: Mutex::default(),
-            next_id: AtomicU64::new(1),
-            received: Arc::clone(&read.received),
-            closed: AtomicBool::new(false),
-            in_flight: Semaphore::new(IN_FLIGHT_MAX),
-            unreserved: Semaphore::new(IN_FLIGHT_MAX - RENEWALS_RESERVED),
+            pending_calls: Mutex::default(),
+            next_request_id: AtomicU64::new(1),
+            received_bytes: Arc::clone(&read.received_bytes),
+            is_closed: AtomicBool::new(false),
+            call_permits: Semaphore::new(CALLS_IN_FLIGHT_MAX),
+            non_renewal_permits: Semaphore::new(CALLS_IN_FLIGHT_MAX - CALLS_RESERVED_FOR_RENEWALS),
             stop,
         });
         tokio::spawn(read_replies(Arc::downgrade(&inner), inner.stop.clone(), read));
@@ -187,7 +187,7 @@ impl Connection {
 
     /// Whether the connection broke or was closed.
     pub fn is_closed(&self) -> bool {
-        self.inner.closed.load(Ordering::Acquire)
+        self.inner.is_closed.load(Ordering::Acquire)
     }
 
     /// A reference that does not keep the connection open.
@@ -197,7 +197,7 @@ impl Connection {
 
     /// Whether there are calls in flight.
     pub fn is_waiting(&self) -> bool {
-        !self.inner.pending().is_empty()
+        !self.inner.pending_calls().is_empty()
     }
 
     /// Closes the connection. Calls in flight fail with `Closed`.
@@ -232,22 +232,22 @@ impl Connection {
         mut frames: [Frame; N],
     ) -> Result<[Frame; N], RpcError> {
         let inner = &*self.inner;
-        let permits = inner.in_flight.acquire_many(N as u32).await;
+        let permits = inner.call_permits.acquire_many(N as u32).await;
         let _permits = permits.map_err(|_| inner.closed_error())?;
         let (calls, crowded) = {
-            let mut pending = inner.pending();
-            let crowded = pending.len() >= CONCURRENT_CALLS_MIN;
+            let mut pending_calls = inner.pending_calls();
+            let crowded = pending_calls.len() >= CALLS_IN_FLIGHT_TO_BATCH_MIN;
             let calls = frames.each_mut().map(|frame| {
-                let id = inner.next_id.fetch_add(1, Ordering::Relaxed);
+                let id = inner.next_request_id.fetch_add(1, Ordering::Relaxed);
                 let (tx, rx) = oneshot::channel();
                 frame.header.request_id = id;
-                pending.insert(id, tx);
-                (rx, RemoveOnDrop(inner, id))
+                pending_calls.insert(id, tx);
+                (rx, PendingCallGuard(inner, id))
             });
             (calls, crowded)
         };
-        // This check must follow the insert into `pending`. Otherwise a close between the two steps
-        // would leave a call that waits for ever.
+        // This check must follow the insert into `pending_calls`. Otherwise a close between the two
+        // steps would leave a call that waits for ever.
         if self.is_closed() {
             return Err(inner.closed_error());
         }
@@ -281,20 +281,22 @@ impl Connection {
     /// On a slow link the ping and its reply wait behind large frames. So `timeout` counts only
     /// time in which no byte arrives (R144). While a request arrives, the server sends keepalives.
     pub async fn ping(&self, timeout: Duration) -> Result<Option<Frame>, RpcError> {
-        let Inner { in_flight, unreserved, .. } = &*self.inner;
-        if in_flight.available_permits().min(unreserved.available_permits()) == 0 {
+        let ConnectionState { call_permits, non_renewal_permits, .. } = &*self.inner;
+        if call_permits.available_permits().min(non_renewal_permits.available_permits()) == 0 {
             return Ok(None);
         }
         let header = Header::request(Opcode::Ping, 0);
         let mut call = pin!(self.call_all([Frame::new(header, Bytes::new(), Bytes::new())]));
         let mut silent_checks = 0;
-        while silent_checks < PING_CHECKS {
-            let before = self.inner.received.load(Ordering::Relaxed);
-            if let Ok(replies) = crate::awake::timeout(timeout / PING_CHECKS, &mut call).await {
+        while silent_checks < CHECKS_PER_PING_TIMEOUT {
+            let before = self.inner.received_bytes.load(Ordering::Relaxed);
+            if let Ok(replies) =
+                crate::awake::timeout(timeout / CHECKS_PER_PING_TIMEOUT, &mut call).await
+            {
                 let [reply] = replies?;
                 return require_ok(reply).map(Some);
             }
-            let is_silent = self.inner.received.load(Ordering::Relaxed) == before;
+            let is_silent = self.inner.received_bytes.load(Ordering::Relaxed) == before;
             silent_checks = if is_silent { silent_checks + 1 } else { 0 };
         }
         Err(self.timed_out(timeout))
@@ -314,20 +316,21 @@ impl Connection {
 
     /// Sends a metadata request to this server.
     pub async fn meta(&self, request: &Request, timeout: Duration) -> Result<Response, RpcError> {
-        self.meta_of(request, timeout).await.map(|(response, _)| response)
+        self.meta_with_membership_index(request, timeout).await.map(|(response, _)| response)
     }
 
     /// Sends a metadata request like [`Self::meta`]. Also returns the Raft log index of the last
     /// membership change that the server knows.
-    pub(crate) async fn meta_of(
+    pub(crate) async fn meta_with_membership_index(
         &self,
         request: &Request,
         timeout: Duration,
     ) -> Result<(Response, u64), RpcError> {
         let deadline = crate::awake::Instant::now() + timeout;
         let mut _permit = None;
-        if !is_renewal(request) {
-            let permit = crate::awake::timeout_at(deadline, self.inner.unreserved.acquire()).await;
+        if !is_lease_renewal(request) {
+            let permit =
+                crate::awake::timeout_at(deadline, self.inner.non_renewal_permits.acquire()).await;
             _permit = permit.map_err(|_| self.timed_out(timeout))?.ok();
         }
         let header = Header::request(Opcode::Meta, 0);
@@ -352,7 +355,7 @@ fn require_ok(reply: Frame) -> Result<Frame, RpcError> {
 }
 
 /// Whether a request keeps a session, a data node or a metadata shard in service.
-fn is_renewal(request: &Request) -> bool {
+fn is_lease_renewal(request: &Request) -> bool {
     matches!(
         request,
         Request::Session(SessionCall::Watch(..))
@@ -361,7 +364,11 @@ fn is_renewal(request: &Request) -> bool {
     )
 }
 
-async fn read_replies(inner: std::sync::Weak<Inner>, stop: CancellationToken, mut read: ReadHalf) {
+async fn read_replies(
+    inner: std::sync::Weak<ConnectionState>,
+    stop: CancellationToken,
+    mut read: ReadHalf,
+) {
     loop {
         let frame = tokio::select! {
             biased;
@@ -373,7 +380,7 @@ async fn read_replies(inner: std::sync::Weak<Inner>, stop: CancellationToken, mu
         let Some(inner) = inner.upgrade() else { break };
         match frame {
             Ok(Some(frame)) if frame.header.is_reply() => {
-                let waiting = inner.pending().remove(&frame.header.request_id);
+                let waiting = inner.pending_calls().remove(&frame.header.request_id);
                 if let Some(tx) = waiting {
                     let _ = tx.send(frame);
                 }

@@ -42,7 +42,7 @@ impl From<Token> for Credential {
     }
 }
 
-fn read(file: &Path) -> Result<Token, String> {
+fn read_token_file(file: &Path) -> Result<Token, String> {
     // A token that was passed as the file name must not appear in the error.
     if file.to_str().is_some_and(|name| Token::of_text(name).is_ok()) {
         return Err("a token was given in place of a token file: put it into EBB_TOKEN".into());
@@ -56,7 +56,7 @@ impl Credential {
     /// Reads a token from a file. The file is read again for each new connection, so a client keeps
     /// working if another program renews the token. The error names the file.
     pub fn of_token_file(file: &Path) -> Result<Self, String> {
-        let token = read(file)?;
+        let token = read_token_file(file)?;
         Ok(Self::Token { token, file: std::path::absolute(file).ok() })
     }
 
@@ -73,7 +73,7 @@ impl Credential {
     #[must_use]
     pub fn renewed(&self) -> Self {
         match self {
-            Self::Token { file: Some(file), .. } if let Ok(token) = read(file) => {
+            Self::Token { file: Some(file), .. } if let Ok(token) = read_token_file(file) => {
                 Self::Token { token, file: Some(file.clone()) }
             }
             _ => self.clone(),

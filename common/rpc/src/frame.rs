@@ -9,21 +9,21 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 /// Size of a client connection's read buffer, in bytes. With the buffer, a small frame costs one
 /// system call instead of three, and so do many frames that arrive together. Larger payloads are
 /// read directly into their own buffer.
-pub(crate) const READ_AHEAD_BYTES: usize = 64 << 10;
-/// Size of the read buffer of a server's connection, in bytes. Smaller than [`READ_AHEAD_BYTES`],
-/// because a server has many connections.
-pub(crate) const REQUESTS_READ_AHEAD_BYTES: usize = 16 << 10;
+pub(crate) const CLIENT_READ_BUFFER_BYTES: usize = 64 << 10;
+/// Size of the read buffer of a server's connection, in bytes. Smaller than
+/// [`CLIENT_READ_BUFFER_BYTES`], because a server has many connections.
+pub(crate) const SERVER_READ_BUFFER_BYTES: usize = 16 << 10;
 
 /// Maximum length in bytes of a request's body from a client with a token. The largest valid
 /// request returns 8,192 open leases.
-const USERS_BODY_BYTES_MAX: u32 = 192 << 10;
+const TOKEN_REQUEST_BODY_BYTES_MAX: u32 = 192 << 10;
 /// A connection with a token is closed if the transfer of one request or reply takes this long
 /// (R122).
 pub(crate) const USER_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of payload bytes that are read at a time when checksums are needed. This many
 /// bytes are still in the CPU's cache when they are checksummed.
-const SUMMED_AT_ONCE: usize = 128 << 10;
+const CHECKSUMMED_READ_BYTES_MAX: usize = 128 << 10;
 
 /// A frame: header, body, payload.
 #[derive(Clone, Debug)]
@@ -74,27 +74,29 @@ impl Frame {
             Err(e) if e.kind() == std::io::ErrorKind::UnexpectedEof => return Ok(None),
             Err(e) => return Err(e.into()),
         }
-        Self::read_rest(from, Header::decode(&head, body_bytes_max)?).await.map(Some)
+        Self::read_body_and_payload(from, Header::decode(&head, body_bytes_max)?).await.map(Some)
     }
 
     /// Reads a frame from a caller with a token, under stricter limits: the frame must have a small
     /// body and no payload, and must be complete soon after its header.
-    pub(crate) async fn read_of_user(
+    pub(crate) async fn read_from_token_client(
         from: &mut (impl AsyncRead + Unpin),
     ) -> Result<Option<Self>, ReadError> {
         let mut head = [0u8; HEADER_BYTES];
         if from.read_exact(&mut head).await.is_err() {
             return Ok(None);
         }
-        let header = Header::decode(&head, USERS_BODY_BYTES_MAX)?;
+        let header = Header::decode(&head, TOKEN_REQUEST_BODY_BYTES_MAX)?;
         if header.payload_bytes > 0 {
             return Err(std::io::Error::other("a payload").into());
         }
-        let rest = crate::awake::timeout(USER_FRAME_TIMEOUT, Self::read_rest(from, header)).await;
+        let rest =
+            crate::awake::timeout(USER_FRAME_TIMEOUT, Self::read_body_and_payload(from, header))
+                .await;
         rest.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))?.map(Some)
     }
 
-    async fn read_rest(
+    async fn read_body_and_payload(
         from: &mut (impl AsyncRead + Unpin),
         header: Header,
     ) -> Result<Self, ReadError> {
@@ -129,7 +131,7 @@ async fn read_exact(
         return Ok(Bytes::new());
     }
     let block = BLOCK_BYTES as usize;
-    let most = if sums.is_some() { SUMMED_AT_ONCE } else { usize::MAX };
+    let most = if sums.is_some() { CHECKSUMMED_READ_BYTES_MAX } else { usize::MAX };
     let mut buf = BytesMut::with_capacity(len);
     while buf.len() < len {
         let want = (len - buf.len()).min(most);

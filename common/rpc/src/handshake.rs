@@ -22,12 +22,12 @@ use std::sync::Arc;
 /// Maximum number of bytes that one side may send during a handshake, including TLS.
 pub const HANDSHAKE_BYTES_MAX: usize = 8192;
 /// Maximum length in bytes of the body of `Hello`, and of the reply's body.
-const BODY_BYTES_MAX: u32 = 4096;
+const HELLO_BODY_BYTES_MAX: u32 = 4096;
 /// The reason that a server gives for refusing a token whose secret doesn't match its claims.
 pub(crate) const INVALID_TOKEN: &str =
     "the token is damaged or forged: copy it again, or get a new one";
 /// The first byte of a TLS handshake.
-const TLS_HANDSHAKE: u8 = 22;
+const TLS_HANDSHAKE_RECORD_TYPE: u8 = 22;
 
 /// How a caller identifies and authenticates itself in the handshake.
 #[derive(Clone, Debug)]
@@ -128,30 +128,30 @@ impl From<TlsError> for HandshakeError {
 
 /// The part of the handshake that both sides share: TLS, and inside it one frame each way.
 #[derive(Debug)]
-struct Exchange {
+struct HandshakeTransport {
     tls: Tls,
     /// Number of bytes received in this handshake so far.
-    received: usize,
+    received_bytes: usize,
     /// The decrypted bytes of the other side's handshake frame that have arrived so far.
     frame: Vec<u8>,
     output: Vec<u8>,
 }
 
-impl Exchange {
+impl HandshakeTransport {
     fn new(tls: Tls) -> Self {
-        Self { tls, received: 0, frame: Vec::new(), output: Vec::new() }
+        Self { tls, received_bytes: 0, frame: Vec::new(), output: Vec::new() }
     }
 
     /// Returns the other side's frame when it is complete.
     fn receive(&mut self, mut bytes: &[u8]) -> Result<Option<(Header, &[u8])>, HandshakeError> {
-        self.received += bytes.len();
-        if self.received > HANDSHAKE_BYTES_MAX {
+        self.received_bytes += bytes.len();
+        if self.received_bytes > HANDSHAKE_BYTES_MAX {
             return Err(HandshakeError::Invalid("too many bytes for a handshake"));
         }
         self.tls.decrypt(&mut bytes, &mut self.frame)?;
-        self.tls.take_records(&mut self.output);
+        self.tls.take_outgoing_records(&mut self.output);
         let Some((head, body)) = self.frame.split_first_chunk() else { return Ok(None) };
-        let header = Header::decode(head, BODY_BYTES_MAX).map_err(|e| match e {
+        let header = Header::decode(head, HELLO_BODY_BYTES_MAX).map_err(|e| match e {
             BadHeader::Version(theirs) => HandshakeError::Version(theirs),
             _ => HandshakeError::Invalid("a bad header"),
         })?;
@@ -175,10 +175,10 @@ impl Exchange {
 /// The caller's side of the handshake.
 #[derive(Debug)]
 pub struct ClientHandshake {
-    exchange: Exchange,
+    exchange: HandshakeTransport,
     identity: Identity,
     ends: Option<Ends>,
-    has_said_hello: bool,
+    has_sent_hello: bool,
 }
 
 impl ClientHandshake {
@@ -188,58 +188,57 @@ impl ClientHandshake {
         local: SocketAddr,
         server: SocketAddr,
     ) -> Result<Self, HandshakeError> {
-        let mut exchange = Exchange::new(Tls::caller(identity.credential.server())?);
-        exchange.tls.take_records(&mut exchange.output);
+        let mut exchange = HandshakeTransport::new(Tls::caller(identity.credential.server())?);
+        exchange.tls.take_outgoing_records(&mut exchange.output);
         let ends = identity.offers_clear.then(|| ends(local, server));
-        Ok(Self { exchange, identity: identity.clone(), ends, has_said_hello: false })
+        Ok(Self { exchange, identity: identity.clone(), ends, has_sent_hello: false })
     }
 
     /// Takes the bytes that must be sent to the server next. After an error, these bytes tell the
     /// server why the handshake failed.
     pub fn output(&mut self) -> Vec<u8> {
-        self.exchange.tls.take_records(&mut self.exchange.output);
+        self.exchange.tls.take_outgoing_records(&mut self.exchange.output);
         std::mem::take(&mut self.exchange.output)
     }
 
     /// Takes received bytes; an empty slice means that the connection has ended. Returns the
     /// server's reply at the end of the handshake.
     pub fn receive(&mut self, bytes: &[u8]) -> Result<Option<Welcome>, HandshakeError> {
-        match (self.exchange.received, bytes.first()) {
+        match (self.exchange.received_bytes, bytes.first()) {
             (0, None) => return Err(HandshakeError::NoAnswer),
             (_, None) => return Err(HandshakeError::Closed),
             // The first byte must begin a TLS handshake record or an alert record (21). `decrypt`
             // reports an alert.
-            (0, Some(first)) if ![21, TLS_HANDSHAKE].contains(first) => {
+            (0, Some(first)) if ![21, TLS_HANDSHAKE_RECORD_TYPE].contains(first) => {
                 return Err(HandshakeError::NotTls);
             }
             _ => {}
         }
         let Some((header, body)) = self.exchange.receive(bytes)? else {
-            if !self.has_said_hello && !self.exchange.tls.is_handshaking() {
-                self.say_hello()?;
+            if !self.has_sent_hello && !self.exchange.tls.is_handshaking() {
+                self.send_hello()?;
             }
             return Ok(None);
         };
         if header.status != Status::Ok {
             let why = String::from_utf8_lossy(body).into_owned();
-            return Err(
-                version_in(&why).map_or(HandshakeError::Refused(why), HandshakeError::Version)
-            );
+            return Err(wire_version_in_refusal(&why)
+                .map_or(HandshakeError::Refused(why), HandshakeError::Version));
         }
-        let is_due = self.has_said_hello && header.is_reply();
+        let is_due = self.has_sent_hello && header.is_reply();
         match codec::decode::<Welcome>(body) {
             Ok(welcome) if is_due && (self.ends.is_some() || !welcome.clear) => Ok(Some(welcome)),
             _ => Err(HandshakeError::Invalid("a reply that doesn't fit the hello")),
         }
     }
 
-    fn say_hello(&mut self) -> Result<(), TlsError> {
+    fn send_hello(&mut self) -> Result<(), TlsError> {
         let Identity { ref credential, cluster, role, session, node, lane, peer, .. } =
             self.identity;
-        let proof = credential.proof(&self.exchange.tls.binding()?);
+        let proof = credential.proof(&self.exchange.tls.channel_binding()?);
         let ends = self.ends.clone();
         let body = codec::encode(&Hello { proof, cluster, role, session, node, lane, peer, ends });
-        self.has_said_hello = true;
+        self.has_sent_hello = true;
         self.exchange.send(&Header::request(Opcode::Hello, 0).with_body(&body).encode(), &body)
     }
 
@@ -249,25 +248,25 @@ impl ClientHandshake {
     }
 }
 
-/// What a server's port needs for its handshakes.
+/// The key and settings with which a server authenticates the callers of one port.
 #[derive(Clone, Debug)]
 pub struct Port {
     key: ClusterKey,
     cluster: ClusterId,
     config: Arc<ServerConfig>,
-    takes_tokens: bool,
-    takes_passes: bool,
+    accepts_tokens: bool,
+    accepts_session_secrets: bool,
 }
 
 impl Port {
-    /// A port of this cluster, for callers with its key.
+    /// Builds the settings of a port that accepts only callers with the cluster key.
     pub fn new(key: ClusterKey, cluster: ClusterId) -> Self {
         Self {
             config: tls::server_config(&key),
             key,
             cluster,
-            takes_tokens: false,
-            takes_passes: false,
+            accepts_tokens: false,
+            accepts_session_secrets: false,
         }
     }
 
@@ -275,33 +274,33 @@ impl Port {
     /// of those callers (R116).
     #[must_use]
     pub fn with_tokens(self) -> Self {
-        Self { takes_tokens: true, ..self }
+        Self { accepts_tokens: true, ..self }
     }
 
     /// Makes the port also accept callers with the secret of a user's session. The server must then
     /// disconnect sessions that have ended (R118).
     #[must_use]
     pub fn with_passes(self) -> Self {
-        Self { takes_passes: true, ..self }
+        Self { accepts_session_secrets: true, ..self }
     }
 
     /// Begins the handshake of an accepted connection.
     pub fn answer(&self) -> Result<ServerHandshake, HandshakeError> {
-        let exchange = Exchange::new(Tls::server(&self.config)?);
+        let exchange = HandshakeTransport::new(Tls::server(&self.config)?);
         let hello = Header::request(Opcode::Hello, 0);
-        Ok(ServerHandshake { exchange, port: self.clone(), hello, without_tls: Vec::new() })
+        Ok(ServerHandshake { exchange, port: self.clone(), hello, non_tls_bytes: Vec::new() })
     }
 }
 
 /// The server's side of the handshake.
 #[derive(Debug)]
 pub struct ServerHandshake {
-    exchange: Exchange,
+    exchange: HandshakeTransport,
     port: Port,
     /// The header of the caller's hello.
     hello: Header,
     /// The first bytes of a caller that doesn't speak TLS.
-    without_tls: Vec<u8>,
+    non_tls_bytes: Vec<u8>,
 }
 
 impl ServerHandshake {
@@ -315,10 +314,12 @@ impl ServerHandshake {
     /// once the caller is authenticated. [`Self::welcome`] or [`Self::refuse`] must follow.
     pub fn receive(&mut self, bytes: &[u8]) -> Result<Option<Hello>, HandshakeError> {
         let Some(&first) = bytes.first() else {
-            let is_junk = !self.without_tls.is_empty();
+            let is_junk = !self.non_tls_bytes.is_empty();
             return Err(if is_junk { HandshakeError::NotTls } else { HandshakeError::Closed });
         };
-        if self.exchange.received == 0 && first != TLS_HANDSHAKE || !self.without_tls.is_empty() {
+        if self.exchange.received_bytes == 0 && first != TLS_HANDSHAKE_RECORD_TYPE
+            || !self.non_tls_bytes.is_empty()
+        {
             return self.receive_without_tls(bytes).map(|()| None);
         }
         let (header, hello) = match self.exchange.receive(bytes) {
@@ -337,10 +338,10 @@ impl ServerHandshake {
         self.hello = header;
         let (is_taken, why) = match hello.proof {
             Proof::Key(_) => (true, "wrong cluster key"),
-            Proof::Token(..) => (self.port.takes_tokens, INVALID_TOKEN),
-            Proof::Pass(..) => (self.port.takes_passes, "wrong pass"),
+            Proof::Token(..) => (self.port.accepts_tokens, INVALID_TOKEN),
+            Proof::Pass(..) => (self.port.accepts_session_secrets, "wrong pass"),
         };
-        if !is_taken || !hello.is_proved(&self.port.key, &self.exchange.tls.binding()?) {
+        if !is_taken || !hello.is_proved(&self.port.key, &self.exchange.tls.channel_binding()?) {
             self.refuse(why);
             return Err(match hello.proof {
                 Proof::Key(_) => HandshakeError::WrongKey,
@@ -358,7 +359,7 @@ impl ServerHandshake {
     /// Handles a caller that doesn't begin with TLS. Versions of ebb before wire version 27 begin
     /// with a plain frame, and get a refusal that they can read.
     fn receive_without_tls(&mut self, bytes: &[u8]) -> Result<(), HandshakeError> {
-        let seen = &mut self.without_tls;
+        let seen = &mut self.non_tls_bytes;
         seen.extend(bytes.iter().take(HEADER_BYTES - seen.len()));
         if seen.iter().zip(MAGIC.to_le_bytes()).any(|(byte, magic)| *byte != magic) {
             return Err(HandshakeError::NotTls);
@@ -403,7 +404,7 @@ fn version_refusal(theirs: u8, request_id: u64) -> ([u8; HEADER_BYTES], String) 
 /// Extracts the server's wire version from the text that [`version_refusal`] makes. The header of
 /// such a refusal has the caller's version, so only the text names the server's version. Later
 /// versions must keep the text's first words.
-fn version_in(refusal: &str) -> Option<u8> {
+fn wire_version_in_refusal(refusal: &str) -> Option<u8> {
     refusal.strip_prefix("it speaks wire version ")?.split_once(',')?.0.parse().ok()
 }
 
@@ -426,13 +427,13 @@ mod tests {
     fn before_hello() -> (ClientHandshake, ServerHandshake, Vec<u8>) {
         let (mut caller, mut server) = pair(1);
         assert_eq!(server.receive(&caller.output()).expect("TLS"), None);
-        caller.has_said_hello = true;
+        caller.has_sent_hello = true;
         assert_eq!(caller.receive(&server.output()).expect("TLS"), None);
         assert_eq!(server.receive(&caller.output()).expect("TLS"), None);
         let hello = Hello {
             proof: Proof::Key(Proof::mac(
                 &key(1),
-                &caller.exchange.tls.binding().expect("after TLS"),
+                &caller.exchange.tls.channel_binding().expect("after TLS"),
             )),
             cluster: ClusterId(7),
             role: Role::Meta,
@@ -472,7 +473,7 @@ mod tests {
         let (mut caller, mut server) = pair(2);
         server.receive(&caller.output()).expect("TLS");
         assert!(matches!(caller.receive(&server.output()), Err(HandshakeError::WrongKey)));
-        assert!(!caller.has_said_hello);
+        assert!(!caller.has_sent_hello);
         assert!(matches!(server.receive(&caller.output()), Err(HandshakeError::WrongKey)));
     }
 
@@ -487,7 +488,7 @@ mod tests {
         let (mut caller, mut server) = (pair(1).0, port.answer().expect("begun"));
         server.receive(&caller.output()).expect("TLS");
         assert!(matches!(caller.receive(&server.output()), Err(HandshakeError::Tls(_))));
-        assert!(!caller.has_said_hello);
+        assert!(!caller.has_sent_hello);
     }
 
     #[test]

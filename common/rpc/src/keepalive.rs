@@ -17,30 +17,30 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// Minimum time between two keepalives.
-const EVERY: Duration = Duration::from_millis(250);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Sends the keepalives of one connection.
 pub(crate) struct Keepalives<'w> {
-    received: Arc<AtomicU64>,
+    received_bytes: Arc<AtomicU64>,
     writer: &'w FrameWriter,
     /// When the last keepalive was sent or, before the first keepalive, when a frame was first seen
     /// incomplete.
-    since: Option<Instant>,
+    last_sent_at: Option<Instant>,
 }
 
 impl<'w> Keepalives<'w> {
     pub(crate) fn new(read: &ReadHalf, writer: &'w FrameWriter) -> Self {
-        Self { received: Arc::clone(&read.received), writer, since: None }
+        Self { received_bytes: Arc::clone(&read.received_bytes), writer, last_sent_at: None }
     }
 
     /// Runs the read of one frame, and sends keepalives as long as bytes arrive without completing
     /// the frame.
-    pub(crate) async fn during<T>(&mut self, read: impl Future<Output = T>) -> T {
+    pub(crate) async fn send_during_read<T>(&mut self, read: impl Future<Output = T>) -> T {
         let mut read = pin!(read);
         poll_fn(|cx| {
-            let before = self.received.load(Ordering::Relaxed);
+            let before = self.received_bytes.load(Ordering::Relaxed);
             let polled = read.as_mut().poll(cx);
-            if polled.is_pending() && self.received.load(Ordering::Relaxed) != before {
+            if polled.is_pending() && self.received_bytes.load(Ordering::Relaxed) != before {
                 self.send_if_due();
             }
             polled
@@ -50,10 +50,10 @@ impl<'w> Keepalives<'w> {
 
     fn send_if_due(&mut self) {
         let now = Instant::now();
-        if now - *self.since.get_or_insert(now) < EVERY {
+        if now - *self.last_sent_at.get_or_insert(now) < KEEPALIVE_INTERVAL {
             return;
         }
-        self.since = Some(now);
+        self.last_sent_at = Some(now);
         let header = Header::request(Opcode::Ping, 0).reply(Status::Ok);
         // A busy writer may drop the keepalive: the client then receives other bytes anyway.
         self.writer.send([Frame::new(header, Bytes::new(), Bytes::new())], false).now_or_never();

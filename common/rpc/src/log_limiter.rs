@@ -4,7 +4,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-const PAUSE: Duration = Duration::from_secs(10);
+const LOG_INTERVAL_MIN: Duration = Duration::from_secs(10);
 
 /// The rate limit of one kind of log line.
 #[derive(Debug, Default)]
@@ -12,8 +12,8 @@ pub struct LogLimiter(Mutex<LimiterState>);
 
 #[derive(Debug, Default)]
 struct LimiterState {
-    last: Option<Instant>,
-    omitted: u64,
+    last_logged_at: Option<Instant>,
+    omitted_lines: u64,
 }
 
 impl LogLimiter {
@@ -21,12 +21,15 @@ impl LogLimiter {
     /// omitted since the last logged line.
     pub fn due(&self) -> Option<u64> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if state.last.is_some_and(|last| last.elapsed() < PAUSE) {
-            state.omitted += 1;
+        if state
+            .last_logged_at
+            .is_some_and(|last_logged_at| last_logged_at.elapsed() < LOG_INTERVAL_MIN)
+        {
+            state.omitted_lines += 1;
             return None;
         }
-        state.last = Some(Instant::now());
-        Some(std::mem::take(&mut state.omitted))
+        state.last_logged_at = Some(Instant::now());
+        Some(std::mem::take(&mut state.omitted_lines))
     }
 }
 
@@ -39,7 +42,8 @@ mod tests {
         let lines = LogLimiter::default();
         assert_eq!(lines.due(), Some(0));
         assert!((0..1000).all(|_| lines.due().is_none()));
-        lines.0.lock().expect("not poisoned").last = Instant::now().checked_sub(PAUSE);
+        lines.0.lock().expect("not poisoned").last_logged_at =
+            Instant::now().checked_sub(LOG_INTERVAL_MIN);
         assert_eq!(lines.due(), Some(1000));
     }
 }

@@ -20,25 +20,25 @@ use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 
-/// Timeout of a connect with its handshake.
+/// Timeout for connecting to a metadata server, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of one attempt of a call. It is long because a directory listing may take long.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout of a connect if there are other addresses to try.
-const CONNECT_ONE_OF_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for connecting to a metadata server if there are other servers to try.
+const CONNECT_TIMEOUT_WITH_ALTERNATIVES: Duration = Duration::from_secs(1);
 /// Interval between pings to a metadata server while calls wait for that server. A ping without a
 /// timely reply closes the connection. If there are other servers to try, the ping's timeout is
 /// shorter than a data node's lease.
-const PING_EVERY: Duration = Duration::from_millis(500);
+const PING_INTERVAL: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
-const PING_ONE_OF_TIMEOUT: Duration = Duration::from_secs(1);
+const PING_TIMEOUT_WITH_ALTERNATIVES: Duration = Duration::from_secs(1);
 /// An idle connection sends a ping only once in this many ping intervals. That is often enough to
 /// learn the addresses of new voters before the old voters are gone.
-const IDLE_TURNS: u32 = 10;
+const PING_INTERVALS_WHEN_IDLE: u32 = 10;
 /// Maximum number of metadata server addresses that a client remembers (I9).
-const KNOWN_MAX: usize = 64;
+const KNOWN_ADDRESSES_MAX: usize = 64;
 /// Maximum number of redirects to another leader that a call follows without a pause.
-const HINTS_MAX: u32 = 2;
+const IMMEDIATE_REDIRECTS_MAX: u32 = 2;
 /// First pause between attempts. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
@@ -47,23 +47,23 @@ const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// `lane` selects the shard. Clones are cheap, and share the connection.
 #[derive(Clone)]
 pub struct LeaderClient {
-    inner: Arc<Inner>,
+    inner: Arc<LeaderClientState>,
 }
 
-struct Inner {
+struct LeaderClientState {
     addresses: Vec<String>,
     identity: Identity,
-    current: Mutex<Current>,
-    known: std::sync::Mutex<Known>,
+    current: Mutex<CurrentConnection>,
+    known: std::sync::Mutex<KnownServers>,
     /// Notified when the voters have changed, or the leader is unknown.
-    changed: Arc<Notify>,
+    membership_changed: Arc<Notify>,
 }
 
 #[derive(Default)]
-struct Current {
+struct CurrentConnection {
     connection: Option<Connection>,
     /// The leader's address, from a follower's reply.
-    hint: Option<String>,
+    leader_hint: Option<String>,
     /// The credential of the last connection. Kept so that its token can be used while the token
     /// file is unreadable.
     credential: Option<Credential>,
@@ -99,33 +99,33 @@ impl UnusableServers {
 }
 
 /// Addresses of present and former voters.
-struct Known {
+struct KnownServers {
     addresses: Vec<String>,
     /// The present voters, from the last ping.
     voters: Vec<String>,
     /// The Raft log index of the newest membership change that `voters` reflects.
     membership: u64,
     /// Index of the address to try next.
-    next: usize,
+    next_address_index: usize,
 }
 
-impl Inner {
-    fn known(&self) -> MutexGuard<'_, Known> {
+impl LeaderClientState {
+    fn known(&self) -> MutexGuard<'_, KnownServers> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records the Raft log index of the last membership change that a reply reported. A newer
     /// index than the known index triggers a ping, which fetches the voters' addresses.
-    fn heard_of(&self, membership: u64) {
+    fn note_membership_index(&self, membership: u64) {
         if membership > self.known().membership {
-            self.changed.notify_one();
+            self.membership_changed.notify_one();
         }
     }
 
     /// Updates the known addresses from the reply to a ping: the voters in the reply come first,
     /// then the addresses known before. Ignores a reply with an older membership than the known
     /// membership.
-    fn learn(&self, there: &Frame) {
+    fn update_voters_from_ping(&self, there: &Frame) {
         let text = String::from_utf8_lossy(&there.body);
         let voters: Vec<String> =
             text.split(',').filter(|a| !a.is_empty()).map(str::to_owned).collect();
@@ -135,13 +135,13 @@ impl Inner {
         }
         if there.header.membership() > known.membership {
             known.membership = there.header.membership();
-            known.next = 0;
+            known.next_address_index = 0;
         }
         let before = std::mem::take(&mut known.addresses);
         known.voters.clone_from(&voters);
-        known.voters.truncate(KNOWN_MAX);
+        known.voters.truncate(KNOWN_ADDRESSES_MAX);
         for address in voters.into_iter().chain(before).chain(self.addresses.iter().cloned()) {
-            if !known.addresses.contains(&address) && known.addresses.len() < KNOWN_MAX {
+            if !known.addresses.contains(&address) && known.addresses.len() < KNOWN_ADDRESSES_MAX {
                 known.addresses.push(address);
             }
         }
@@ -152,10 +152,23 @@ impl LeaderClient {
     /// A client of the servers at `addresses` (host:port each; at least one). Connects when used.
     pub fn new(addresses: Vec<String>, identity: Identity) -> Self {
         let voters = Vec::new();
-        let known = Known { addresses: addresses.clone(), voters, membership: 0, next: 0 };
+        let known = KnownServers {
+            addresses: addresses.clone(),
+            voters,
+            membership: 0,
+            next_address_index: 0,
+        };
         let (current, known) = (Mutex::default(), std::sync::Mutex::new(known));
-        let changed = Arc::default();
-        Self { inner: Arc::new(Inner { addresses, identity, current, known, changed }) }
+        let membership_changed = Arc::default();
+        Self {
+            inner: Arc::new(LeaderClientState {
+                addresses,
+                identity,
+                current,
+                known,
+                membership_changed,
+            }),
+        }
     }
 
     /// The addresses from [`Self::new`].
@@ -201,7 +214,7 @@ impl LeaderClient {
         let (mut doubt, mut has_renewed) = (false, false);
         let mut unusable = UnusableServers::default();
         loop {
-            let error = match self.attempt(request, deadline, &mut doubt).await {
+            let error = match self.attempt_call(request, deadline, &mut doubt).await {
                 Ok(response) => return Ok((response, doubt)),
                 Err(e @ (RpcError::WrongKey { .. } | RpcError::Malformed(_))) => return Err(e),
                 Err(e) => e,
@@ -215,7 +228,7 @@ impl LeaderClient {
                 && let Credential::Token { file: Some(_), .. } = self.inner.identity.credential
                 && !std::mem::replace(&mut has_renewed, true)
             {
-                self.drop_old_token().await;
+                self.disconnect_if_token_renewed().await;
                 continue;
             }
             if let RpcError::Status { status, .. } = &error
@@ -223,12 +236,12 @@ impl LeaderClient {
             {
                 return Err(error);
             }
-            // A redirect to another leader is followed without a pause, but only [`HINTS_MAX`]
-            // times in a row, because the redirect may be wrong.
+            // A redirect to another leader is followed without a pause, but only
+            // [`IMMEDIATE_REDIRECTS_MAX`] times in a row, because the redirect may be wrong.
             if let RpcError::Status { status, message, .. } = &error
                 && is_redirect(*status)
                 && !message.is_empty()
-                && hints < HINTS_MAX
+                && hints < IMMEDIATE_REDIRECTS_MAX
                 && Instant::now() < deadline
             {
                 hints += 1;
@@ -248,14 +261,14 @@ impl LeaderClient {
     }
 
     /// Drops the connection if the token file now has another token than the connection used.
-    async fn drop_old_token(&self) {
+    async fn disconnect_if_token_renewed(&self) {
         let mut current = self.inner.current.lock().await;
         if current.credential.as_ref().is_none_or(|last| last.token() != last.renewed().token()) {
-            current.hint = current.connection.take().map(|c| c.address().to_owned());
+            current.leader_hint = current.connection.take().map(|c| c.address().to_owned());
         }
     }
 
-    async fn attempt(
+    async fn attempt_call(
         &self,
         request: &Request,
         deadline: Instant,
@@ -271,9 +284,9 @@ impl LeaderClient {
             ) => left,
             _ => left.min(ATTEMPT_TIMEOUT),
         };
-        let result = connection.meta_of(request, timeout).await;
+        let result = connection.meta_with_membership_index(request, timeout).await;
         if let Ok((_, membership)) = &result {
-            self.inner.heard_of(*membership);
+            self.inner.note_membership_index(*membership);
         }
         let result = result.map(|(response, _)| response);
         let refused = |e: &RpcError| matches!(e, RpcError::Status { status, .. } if *status != Status::Superseded);
@@ -282,10 +295,10 @@ impl LeaderClient {
             Err(RpcError::Status { status, message, .. }) if is_redirect(*status) => {
                 let mut current = self.inner.current.lock().await;
                 current.connection = None;
-                current.hint = (!message.is_empty()).then(|| message.clone());
+                current.leader_hint = (!message.is_empty()).then(|| message.clone());
                 if message.is_empty() {
                     // The server doesn't know the leader, so fetch the voters' addresses again.
-                    self.inner.changed.notify_one();
+                    self.inner.membership_changed.notify_one();
                 }
             }
             // A timeout closes the connection only if the attempt had its full time. The server may
@@ -311,14 +324,14 @@ impl LeaderClient {
         }
         let (address, alone) = {
             let mut known = self.inner.known();
-            let address = current.hint.take().or_else(|| {
-                let i = known.next % known.addresses.len().max(1);
-                known.next = i + 1;
+            let address = current.leader_hint.take().or_else(|| {
+                let i = known.next_address_index % known.addresses.len().max(1);
+                known.next_address_index = i + 1;
                 known.addresses.get(i).cloned()
             });
             (address.unwrap_or_default(), known.addresses.len() <= 1)
         };
-        let limit = if alone { CONNECT_TIMEOUT } else { CONNECT_ONE_OF_TIMEOUT };
+        let limit = if alone { CONNECT_TIMEOUT } else { CONNECT_TIMEOUT_WITH_ALTERNATIVES };
         let left = deadline.left().max(BACKOFF_MIN);
         let last = current.credential.as_ref().unwrap_or(&self.inner.identity.credential);
         let credential = last.renewed();
@@ -326,9 +339,13 @@ impl LeaderClient {
         let c = Connection::connect(&address, &identity, left.min(limit)).await?;
         current.credential = Some(identity.credential);
         current.connection = Some(c.clone());
-        let changed = Arc::clone(&self.inner.changed);
-        changed.notify_one();
-        tokio::spawn(watch(Arc::downgrade(&self.inner), c.downgrade(), changed));
+        let membership_changed = Arc::clone(&self.inner.membership_changed);
+        membership_changed.notify_one();
+        tokio::spawn(ping_and_track_voters(
+            Arc::downgrade(&self.inner),
+            c.downgrade(),
+            membership_changed,
+        ));
         Ok(c)
     }
 }
@@ -336,8 +353,10 @@ impl LeaderClient {
 /// Connects to another known metadata server, so that the new connection fetches the current
 /// voters. This is needed when the server that reported a membership change has gone. Otherwise an
 /// idle client would learn of the change only at its next call, when perhaps no known server is
-/// left. The future is boxed because it is recursive with [`watch`].
-fn ask_another(inner: &Weak<Inner>) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+/// left. The future is boxed because it is recursive with [`ping_and_track_voters`].
+fn fetch_voters_from_another_server(
+    inner: &Weak<LeaderClientState>,
+) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
     Box::pin(async {
         // The pause prevents a busy loop if every connection breaks at once.
         tokio::time::sleep(BACKOFF_MAX).await;
@@ -357,34 +376,39 @@ fn is_redirect(status: Status) -> bool {
 
 /// Fetches the voters' addresses, at once and after each membership change. Closes the connection
 /// if the server doesn't reply to a ping. Ends with the connection, or with the client.
-async fn watch(inner: Weak<Inner>, connection: WeakConnection, changed: Arc<Notify>) {
+async fn ping_and_track_voters(
+    inner: Weak<LeaderClientState>,
+    connection: WeakConnection,
+    membership_changed: Arc<Notify>,
+) {
     for turn in 0u32.. {
-        let changed_now = tokio::time::timeout(PING_EVERY, changed.notified()).await.is_ok();
+        let changed_now =
+            tokio::time::timeout(PING_INTERVAL, membership_changed.notified()).await.is_ok();
         let Some(connection) = connection.upgrade().filter(|c| !c.is_closed()) else {
             if changed_now {
                 // This connection is closed, so pass the notification of the membership change on
                 // to the next connection.
-                changed.notify_one();
-                ask_another(&inner).await;
+                membership_changed.notify_one();
+                fetch_voters_from_another_server(&inner).await;
             }
             return;
         };
-        if !changed_now && !connection.is_waiting() && turn % IDLE_TURNS != 0 {
+        if !changed_now && !connection.is_waiting() && turn % PING_INTERVALS_WHEN_IDLE != 0 {
             continue;
         }
         let Some(alone) = inner.upgrade().map(|i| i.known().addresses.len() <= 1) else { return };
-        let limit = if alone { PING_TIMEOUT } else { PING_ONE_OF_TIMEOUT };
+        let limit = if alone { PING_TIMEOUT } else { PING_TIMEOUT_WITH_ALTERNATIVES };
         match connection.ping(limit).await {
             Ok(Some(there)) => {
                 let Some(inner) = inner.upgrade() else { return };
-                inner.learn(&there);
+                inner.update_voters_from_ping(&there);
             }
             Ok(None) => {}
             Err(error) => {
                 tracing::debug!(%error, "a metadata server does not reply to pings");
                 connection.close();
                 if changed_now {
-                    ask_another(&inner).await;
+                    fetch_voters_from_another_server(&inner).await;
                 }
             }
         }

@@ -6,7 +6,7 @@
 //! (R150). Requests of one connection run concurrently up to a limit. Above it the port stops
 //! reading from the connection, which slows the sender.
 
-use crate::frame::{Frame, REQUESTS_READ_AHEAD_BYTES, USER_FRAME_TIMEOUT};
+use crate::frame::{Frame, SERVER_READ_BUFFER_BYTES, USER_FRAME_TIMEOUT};
 use crate::handshake::Port;
 use crate::keepalive::Keepalives;
 use crate::log_limiter::LogLimiter;
@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 const CONNECTIONS_MAX: usize = 5120;
 /// Maximum number of connections from clients. The rest of [`CONNECTIONS_MAX`] is reserved for
 /// servers, operators' commands and handshakes.
-const CLIENTS_MAX: usize = 4096;
+const CLIENT_CONNECTIONS_MAX: usize = 4096;
 /// Maximum number of requests in progress per connection.
 const REQUESTS_PER_CONNECTION_MAX: usize = 256;
 /// Timeout of the handshake.
@@ -66,11 +66,11 @@ pub struct Counters {
     pub over_limit: AtomicU64,
     /// Requests handled.
     pub requests: AtomicU64,
-    refusals: LogLimiter,
+    refusal_log_limiter: LogLimiter,
 }
 
 /// The tasks of unauthenticated connections, by connection number. So the oldest comes first.
-type Unauthenticated = Mutex<BTreeMap<u64, AbortHandle>>;
+type UnauthenticatedTasks = Mutex<BTreeMap<u64, AbortHandle>>;
 
 /// The server's logic behind a port: answers requests, and says whether tokens are valid.
 pub trait Handler: Send + Sync + 'static {
@@ -96,8 +96,8 @@ pub async fn serve<H: Handler>(
 ) {
     let port = Port::new(key, cluster).with_tokens();
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let clients = Arc::new(Semaphore::new(CLIENTS_MAX));
-    let unauthenticated = Arc::new(Unauthenticated::default());
+    let client_permits = Arc::new(Semaphore::new(CLIENT_CONNECTIONS_MAX));
+    let unauthenticated = Arc::new(UnauthenticatedTasks::default());
     let users = Arc::new(Users::default());
     let mut connection = 0u64;
     loop {
@@ -127,21 +127,21 @@ pub async fn serve<H: Handler>(
         connection += 1;
         let (port, handler, counters) = (port.clone(), Arc::clone(&handler), Arc::clone(&counters));
         let stop = shutdown.child_token();
-        let (others, users, clients) =
-            (Arc::clone(&unauthenticated), Arc::clone(&users), Arc::clone(&clients));
+        let (others, users, client_permits) =
+            (Arc::clone(&unauthenticated), Arc::clone(&users), Arc::clone(&client_permits));
         let serving = async move {
             let _slot = slot;
-            let serving = Serving {
+            let serving = ConnectionContext {
                 body_bytes_max,
                 handler,
                 counters,
                 unauthenticated: others,
                 users,
-                clients,
+                client_permits,
             };
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = serving.connection(stream, address, connection, &port) => {}
+                () = serving.serve_connection(stream, address, connection, &port) => {}
             }
         };
         // The task is spawned under the lock, so that it is in the table of unauthenticated
@@ -151,24 +151,24 @@ pub async fn serve<H: Handler>(
     }
 }
 
-struct Serving<H> {
+struct ConnectionContext<H> {
     body_bytes_max: u32,
     handler: Arc<H>,
     counters: Arc<Counters>,
-    unauthenticated: Arc<Unauthenticated>,
+    unauthenticated: Arc<UnauthenticatedTasks>,
     users: Arc<Users>,
-    clients: Arc<Semaphore>,
+    client_permits: Arc<Semaphore>,
 }
 
-impl<H: Handler> Serving<H> {
-    fn refused(&self, address: SocketAddr, reason: &str) {
+impl<H: Handler> ConnectionContext<H> {
+    fn record_refused_handshake(&self, address: SocketAddr, reason: &str) {
         self.counters.refused_handshakes.fetch_add(1, Ordering::Relaxed);
-        if let Some(others) = self.counters.refusals.due() {
+        if let Some(others) = self.counters.refusal_log_limiter.due() {
             tracing::warn!(%address, reason, others, "handshake refused");
         }
     }
 
-    async fn connection(
+    async fn serve_connection(
         self,
         stream: TcpStream,
         address: SocketAddr,
@@ -183,8 +183,8 @@ impl<H: Handler> Serving<H> {
         let own_task = unauthenticated().remove(&connection);
         let (socket, hello) = match proved {
             Ok(Ok(proved)) => proved,
-            Ok(Err(reason)) => return self.refused(address, &reason.to_string()),
-            Err(_) => return self.refused(address, "the handshake timed out"),
+            Ok(Err(reason)) => return self.record_refused_handshake(address, &reason.to_string()),
+            Err(_) => return self.record_refused_handshake(address, "the handshake timed out"),
         };
         let token = match &hello.proof {
             Proof::Key(_) => None,
@@ -203,20 +203,23 @@ impl<H: Handler> Serving<H> {
             // connection limit they are closed first, like unauthenticated peers.
             user = match is_valid {
                 true => {
-                    let used = CLIENTS_MAX - self.clients.available_permits();
-                    self.users.admit(&claims.user, CLIENTS_MAX, used)
+                    let used = CLIENT_CONNECTIONS_MAX - self.client_permits.available_permits();
+                    self.users.admit_connection(&claims.user, CLIENT_CONNECTIONS_MAX, used)
                 }
-                false => self.users.admit("", CLIENTS_MAX, CLIENTS_MAX),
+                false => {
+                    self.users.admit_connection("", CLIENT_CONNECTIONS_MAX, CLIENT_CONNECTIONS_MAX)
+                }
             };
             if user.is_none() {
-                return self.refused(address, "its user has too many connections");
+                return self.record_refused_handshake(address, "its user has too many connections");
             }
             unauthenticated().extend(own_task.filter(|_| !is_valid).map(|task| (connection, task)));
         }
-        let client = (is_valid && hello.role == Role::Client).then(|| self.clients.try_acquire());
+        let client =
+            (is_valid && hello.role == Role::Client).then(|| self.client_permits.try_acquire());
         if matches!(client, Some(Err(_))) {
             self.counters.over_limit.fetch_add(1, Ordering::Relaxed);
-            return self.refused(address, "there are too many clients");
+            return self.record_refused_handshake(address, "there are too many clients");
         }
         let peer = Peer { hello: Arc::new(hello), token, address, connection };
         let until_dead = async {
@@ -230,30 +233,30 @@ impl<H: Handler> Serving<H> {
         };
         tokio::select! {
             biased;
-            () = self.requests(socket, &peer, user) => {}
+            () = self.serve_requests(socket, &peer, user) => {}
             () = until_dead => {}
         }
         unauthenticated().remove(&connection);
     }
 
-    async fn requests(&self, socket: Socket, peer: &Peer, user: Option<crate::users::User>) {
+    async fn serve_requests(&self, socket: Socket, peer: &Peer, user: Option<crate::users::User>) {
         let address = peer.address;
-        let (mut read, write) = socket.split(REQUESTS_READ_AHEAD_BYTES);
+        let (mut read, write) = socket.split(SERVER_READ_BUFFER_BYTES);
         // Cancelling `ended` on return closes the connection, even if handlers of its requests are
         // still running.
         let ended = CancellationToken::new();
         let _end = ended.clone().drop_guard();
         let writer = Arc::new(FrameWriter::new(write, ended.clone()));
         let permits = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX));
-        let mut receipts = Keepalives::new(&read, &writer);
+        let mut keepalives = Keepalives::new(&read, &writer);
         loop {
             let next = async {
                 match user {
-                    Some(_) => Frame::read_of_user(&mut read).await,
+                    Some(_) => Frame::read_from_token_client(&mut read).await,
                     None => Frame::read(&mut read, self.body_bytes_max).await,
                 }
             };
-            let frame = match ended.run_until_cancelled(receipts.during(next)).await {
+            let frame = match ended.run_until_cancelled(keepalives.send_during_read(next)).await {
                 Some(Ok(Some(frame))) if !frame.header.is_reply() => frame,
                 None | Some(Ok(None)) => break,
                 Some(Ok(Some(_))) => {
@@ -269,7 +272,9 @@ impl<H: Handler> Serving<H> {
             self.counters.requests.fetch_add(1, Ordering::Relaxed);
             let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { break };
             let room = match &user {
-                Some(user) => Some((user.room_for(frame.body.len()).await, ended.clone())),
+                Some(user) => {
+                    Some((user.acquire_request_permit(frame.body.len()).await, ended.clone()))
+                }
                 None => None,
             };
             let (handler, writer, peer) =
@@ -292,7 +297,7 @@ impl<H: Handler> Serving<H> {
                 }
             });
             let mut handling = std::future::poll_fn(move |cx| match &part {
-                Some(part) => part.work(|| work.as_mut().poll(cx)),
+                Some(part) => part.charge_time(|| work.as_mut().poll(cx)),
                 None => work.as_mut().poll(cx),
             });
             // Polls the handler once, so that a request that needn't wait is answered without a

@@ -18,16 +18,16 @@ use std::time::Duration;
 
 /// Maximum number of redirects between metadata shards that one request follows. A mutation is also
 /// sent to each shard only once.
-const HOPS_MAX: usize = 64;
+const SHARD_REDIRECTS_MAX: usize = 64;
 
 /// A client of the metadata plane. Clones are cheap, and share the connections.
 #[derive(Clone)]
 pub struct MetaClient {
-    first: LeaderClient,
-    others: Arc<Others>,
+    first_shard: LeaderClient,
+    other_shards: Arc<OtherShards>,
 }
 
-struct Others {
+struct OtherShards {
     identity: Identity,
     /// The number of shards, as far as known.
     count: AtomicU8,
@@ -37,48 +37,50 @@ struct Others {
 impl MetaClient {
     /// A client of the servers at `addresses` (host:port each; at least one). Connects when used.
     pub fn new(addresses: Vec<String>, identity: Identity) -> Self {
-        let first = LeaderClient::new(addresses, identity.clone());
-        let others = Others { identity, count: AtomicU8::new(1), clients: Mutex::default() };
-        Self { first, others: Arc::new(others) }
+        let first_shard = LeaderClient::new(addresses, identity.clone());
+        let other_shards =
+            OtherShards { identity, count: AtomicU8::new(1), clients: Mutex::default() };
+        Self { first_shard, other_shards: Arc::new(other_shards) }
     }
 
     /// The addresses from [`Self::new`].
     pub fn addresses(&self) -> &[String] {
-        self.first.addresses()
+        self.first_shard.addresses()
     }
 
     /// The addresses that the client would try now: first the known voters, then earlier addresses.
     pub fn known_addresses(&self) -> Vec<String> {
-        self.first.known_addresses()
+        self.first_shard.known_addresses()
     }
 
     /// The number of shards, as far as known.
     pub fn shards(&self) -> u8 {
-        self.others.count.load(Ordering::Relaxed)
+        self.other_shards.count.load(Ordering::Relaxed)
     }
 
     /// Sets the number of shards.
     pub fn set_shard_count(&self, count: u8) {
-        self.others.count.store(count.max(1), Ordering::Relaxed);
+        self.other_shards.count.store(count.max(1), Ordering::Relaxed);
     }
 
     /// Makes the client accept the next list of voters in each shard, even from a lower log index.
     /// Must be called when a new cluster may run at the same addresses.
     pub fn reset_membership(&self) {
-        self.first.reset_membership();
-        let clients = self.others.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        self.first_shard.reset_membership();
+        let clients = self.other_shards.clients.lock().unwrap_or_else(PoisonError::into_inner);
         clients.values().for_each(LeaderClient::reset_membership);
     }
 
     /// Returns the client for one metadata shard, and creates that client on first use.
     pub fn shard(&self, shard: u8) -> LeaderClient {
         if shard == 0 {
-            return self.first.clone();
+            return self.first_shard.clone();
         }
-        let mut clients = self.others.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.other_shards.clients.lock().unwrap_or_else(PoisonError::into_inner);
         let make = || {
-            let identity = Identity { lane: u32::from(shard), ..self.others.identity.clone() };
-            LeaderClient::new(self.first.known_addresses(), identity)
+            let identity =
+                Identity { lane: u32::from(shard), ..self.other_shards.identity.clone() };
+            LeaderClient::new(self.first_shard.known_addresses(), identity)
         };
         clients.entry(shard).or_insert_with(make).clone()
     }
@@ -94,8 +96,8 @@ impl MetaClient {
     ///
     /// A mutation can return `Elsewhere`. Then it was redirected from shard to shard, because its
     /// inode kept moving, until a redirect named a shard that it had already visited. No shard has
-    /// applied the mutation, or will under this sequence number (docs/change/PROTOCOL.md, R70). The caller
-    /// must retry with a new number.
+    /// applied the mutation, or will under this sequence number (docs/change/PROTOCOL.md, R70). The
+    /// caller must retry with a new number.
     #[boxed]
     pub async fn call_in_doubt(
         &self,
@@ -107,12 +109,12 @@ impl MetaClient {
             && let Request::Mutate { op, .. } = request
             && let Some(parts) = split(op, count)
         {
-            return Box::pin(self.call_each(request, parts, count, timeout)).await;
+            return Box::pin(self.call_each_shard(request, parts, count, timeout)).await;
         }
         let deadline = Instant::now() + timeout;
         let asked = of_request(request, count);
         let answer = match asked {
-            0 => self.first.call_in_doubt(request, timeout).await?,
+            0 => self.first_shard.call_in_doubt(request, timeout).await?,
             _ => self.shard(asked).call_in_doubt(request, timeout).await?,
         };
         match elsewhere(&answer.0) {
@@ -120,13 +122,13 @@ impl MetaClient {
             Some((shard, count)) => {
                 self.set_shard_count(count);
                 let path = vec![asked, shard];
-                Box::pin(self.follow(request, deadline, path, answer.1)).await
+                Box::pin(self.follow_redirects(request, deadline, path, answer.1)).await
             }
         }
     }
 
     /// Sends the request to the last shard of `path`, and then to each shard that a reply names.
-    async fn follow(
+    async fn follow_redirects(
         &self,
         request: &Request,
         deadline: Instant,
@@ -134,7 +136,7 @@ impl MetaClient {
         mut doubt: bool,
     ) -> Result<(Response, bool), RpcError> {
         let is_mutation = matches!(request, Request::Mutate { .. });
-        while let Some(shard) = path.last().filter(|_| path.len() <= HOPS_MAX) {
+        while let Some(shard) = path.last().filter(|_| path.len() <= SHARD_REDIRECTS_MAX) {
             let left = deadline.left();
             let (response, doubted) = self.shard(*shard).call_in_doubt(request, left).await?;
             doubt |= doubted;
@@ -156,7 +158,7 @@ impl MetaClient {
     }
 
     /// Sends each part of an operation to its own shard.
-    async fn call_each(
+    async fn call_each_shard(
         &self,
         request: &Request,
         parts: Vec<Op>,

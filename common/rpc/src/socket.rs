@@ -18,7 +18,7 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
 /// Maximum number of buffers in one vectored write, or in one batch that TLS encrypts.
-const SLICES_MAX: usize = 128;
+const BUFFERS_PER_WRITE_MAX: usize = 128;
 
 /// A socket after its handshake.
 pub(crate) struct Socket {
@@ -28,7 +28,7 @@ pub(crate) struct Socket {
 
 /// Sends `output`, and returns the next received bytes of the handshake. The result is empty if the
 /// connection has ended.
-async fn exchange(stream: &mut TcpStream, output: &[u8]) -> Vec<u8> {
+async fn send_then_receive(stream: &mut TcpStream, output: &[u8]) -> Vec<u8> {
     let mut input = Vec::with_capacity(HANDSHAKE_BYTES_MAX);
     if stream.write_all(output).await.is_ok() {
         let _ = stream.read_buf(&mut input).await;
@@ -47,7 +47,7 @@ impl Socket {
         };
         let mut handshake = ClientHandshake::new(identity, local, server)?;
         loop {
-            let input = exchange(&mut stream, &handshake.output()).await;
+            let input = send_then_receive(&mut stream, &handshake.output()).await;
             match handshake.receive(&input) {
                 Ok(None) => {}
                 Ok(Some(welcome)) => {
@@ -69,7 +69,7 @@ impl Socket {
     ) -> Result<(Self, Hello), HandshakeError> {
         let mut handshake = port.answer()?;
         loop {
-            let input = exchange(&mut stream, &handshake.output()).await;
+            let input = send_then_receive(&mut stream, &handshake.output()).await;
             match handshake.receive(&input) {
                 Ok(None) => {}
                 Ok(Some(hello)) => {
@@ -97,7 +97,7 @@ impl Socket {
         let tls = self.tls.map(|tls| Arc::new(Mutex::new(tls)));
         let read = BufReader::with_capacity(read_ahead_bytes, read);
         (
-            ReadHalf { read, tls: tls.clone(), received: Arc::default() },
+            ReadHalf { read, tls: tls.clone(), received_bytes: Arc::default() },
             WriteHalf { half, tls, records: VecDeque::new() },
         )
     }
@@ -112,7 +112,7 @@ pub(crate) struct ReadHalf {
     read: BufReader<OwnedReadHalf>,
     tls: Option<Arc<Mutex<Tls>>>,
     /// Number of bytes read so far. While the number grows, a large frame is still arriving.
-    pub(crate) received: Arc<AtomicU64>,
+    pub(crate) received_bytes: Arc<AtomicU64>,
 }
 
 impl AsyncRead for ReadHalf {
@@ -122,14 +122,14 @@ impl AsyncRead for ReadHalf {
         plain: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let (half, room) = (self.get_mut(), plain.remaining());
-        ready!(half.poll_plain(cx, plain))?;
-        half.received.fetch_add((room - plain.remaining()) as u64, Ordering::Relaxed);
+        ready!(half.poll_decrypted(cx, plain))?;
+        half.received_bytes.fetch_add((room - plain.remaining()) as u64, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
 }
 
 impl ReadHalf {
-    fn poll_plain(
+    fn poll_decrypted(
         &mut self,
         cx: &mut Context<'_>,
         plain: &mut ReadBuf<'_>,
@@ -154,7 +154,7 @@ impl ReadHalf {
 pub(crate) struct WriteHalf {
     half: OwnedWriteHalf,
     tls: Option<Arc<Mutex<Tls>>>,
-    /// TLS records that are not written yet: one batch at most.
+    /// Encrypted TLS records that the socket hasn't accepted yet; at most one batch.
     records: VecDeque<Bytes>,
 }
 
@@ -174,7 +174,7 @@ impl WriteHalf {
                 return Ok(true);
             }
             let mut records = Vec::new();
-            take_front(pieces, BATCH_BYTES, |plain| {
+            consume_front_bytes(pieces, BATCH_BYTES, |plain| {
                 lock(tls).encrypt(plain, &mut records)?;
                 Ok(plain.iter().map(|slice| slice.len()).sum())
             })?;
@@ -186,7 +186,7 @@ impl WriteHalf {
 
 fn try_write(half: &OwnedWriteHalf, pieces: &mut VecDeque<Bytes>) -> io::Result<bool> {
     while !pieces.is_empty() {
-        match take_front(pieces, usize::MAX, |slices| half.try_write_vectored(slices)) {
+        match consume_front_bytes(pieces, usize::MAX, |slices| half.try_write_vectored(slices)) {
             Ok(0) => return Err(ErrorKind::WriteZero.into()),
             Ok(_) => {}
             Err(e) if e.kind() == ErrorKind::WouldBlock => return Ok(false),
@@ -198,12 +198,12 @@ fn try_write(half: &OwnedWriteHalf, pieces: &mut VecDeque<Bytes>) -> io::Result<
 
 /// Passes up to `bytes_max` from the front of `pieces` to `take`, and removes as many bytes as
 /// `take` returns.
-fn take_front(
+fn consume_front_bytes(
     pieces: &mut VecDeque<Bytes>,
     mut bytes_max: usize,
     take: impl FnOnce(&[IoSlice<'_>]) -> io::Result<usize>,
 ) -> io::Result<usize> {
-    let mut slices = [IoSlice::new(&[]); SLICES_MAX];
+    let mut slices = [IoSlice::new(&[]); BUFFERS_PER_WRITE_MAX];
     let mut n = 0;
     for (slice, piece) in slices.iter_mut().zip(pieces.iter()) {
         *slice = IoSlice::new(&piece[..piece.len().min(bytes_max)]);

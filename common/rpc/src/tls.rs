@@ -33,7 +33,7 @@ const SPKI_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 
 /// Returns the cryptographic algorithms for TLS. Both ends are ebb, so one cipher suite and one key
 /// exchange are enough.
-fn provider() -> Arc<CryptoProvider> {
+fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(CryptoProvider {
         cipher_suites: vec![ring::cipher_suite::TLS13_AES_128_GCM_SHA256],
         kx_groups: vec![ring::kx_group::X25519],
@@ -58,7 +58,7 @@ pub fn public_key(key: &ClusterKey) -> [u8; 32] {
 pub fn server_config(key: &ClusterKey) -> Arc<ServerConfig> {
     let (private, public) = server_key(key);
     let raw = Arc::new(CertifiedKey::new(vec![public], private));
-    let mut config = ServerConfig::builder_with_provider(provider())
+    let mut config = ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("the cipher suite is one of TLS 1.3")
         .with_no_client_auth()
@@ -72,12 +72,12 @@ pub fn server_config(key: &ClusterKey) -> Arc<ServerConfig> {
 
 /// A TLS verifier that accepts only a server with one given public key.
 #[derive(Debug)]
-struct Pinned {
+struct PinnedKeyVerifier {
     public: CertificateDer<'static>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedKeyVerifier {
     fn verify_server_cert(
         &self,
         public: &CertificateDer<'_>,
@@ -124,12 +124,12 @@ impl ServerCertVerifier for Pinned {
 
 /// The configuration of a caller, who accepts only servers with this public key.
 pub fn client_config(server: [u8; 32]) -> Result<Arc<ClientConfig>, TlsError> {
-    let provider = provider();
+    let provider = crypto_provider();
     let algorithms = provider.signature_verification_algorithms;
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Pinned {
+        .with_custom_certificate_verifier(Arc::new(PinnedKeyVerifier {
             public: [SPKI_PREFIX, &server].concat().into(),
             algorithms,
         }))
@@ -186,12 +186,12 @@ impl Tls {
 
     /// Returns the TLS channel binding: a secret that only the two ends of this connection have
     /// (RFC 9266).
-    pub(crate) fn binding(&self) -> Result<[u8; 32], TlsError> {
+    pub(crate) fn channel_binding(&self) -> Result<[u8; 32], TlsError> {
         Ok(self.0.export_keying_material([0; 32], b"EXPORTER-Channel-Binding", None)?)
     }
 
-    /// Appends the records that wait to be sent.
-    pub(crate) fn take_records(&mut self, records: &mut Vec<u8>) {
+    /// Moves the TLS records that wait to be sent to the end of `records`.
+    pub(crate) fn take_outgoing_records(&mut self, records: &mut Vec<u8>) {
         while self.0.wants_write() && self.0.write_tls(records).is_ok() {}
     }
 
@@ -207,7 +207,7 @@ impl Tls {
         }
         // Reserves space for TLS's overhead, which is 22 bytes per record of 16 KiB.
         records.reserve(bytes + bytes / 512 + 64);
-        self.take_records(records);
+        self.take_outgoing_records(records);
         Ok(())
     }
 

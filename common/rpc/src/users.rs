@@ -12,15 +12,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 const REQUESTS_PER_USER_MAX: usize = 16_384;
 /// A user's time slice, in microseconds. After this much work for one user, that user's next
 /// request first yields to all other tasks.
-const SLICE_US: u64 = 2_000;
+const USER_TIME_SLICE_US: u64 = 2_000;
 
 /// One user's share of a port. Requests hold a reference too, because they can outlast their
 /// connections.
 pub(crate) struct UserShare {
-    room: Arc<Semaphore>,
-    worked_us: AtomicU64,
+    request_permits: Arc<Semaphore>,
+    time_slice_used_us: AtomicU64,
     /// Locked while the user yields to other tasks.
-    pause: tokio::sync::Mutex<()>,
+    yield_lock: tokio::sync::Mutex<()>,
 }
 
 /// A connection's reference to its user's share of the port. Each connection holds one clone, so
@@ -28,16 +28,16 @@ pub(crate) struct UserShare {
 pub(crate) type User = Arc<Arc<UserShare>>;
 
 /// Weak references to a user's connections, and to the user's share.
-type Known = (Weak<Arc<UserShare>>, Weak<UserShare>);
+type WeakUserRefs = (Weak<Arc<UserShare>>, Weak<UserShare>);
 
 /// The users that have connections or requests, by name.
 #[derive(Default)]
-pub(crate) struct Users(Mutex<HashMap<String, Known>>);
+pub(crate) struct Users(Mutex<HashMap<String, WeakUserRefs>>);
 
 impl Users {
     /// Admits a connection to a port on which `used` of `size` connections are taken. `None`: the
     /// user has too many.
-    pub(crate) fn admit(&self, name: &str, size: usize, used: usize) -> Option<User> {
+    pub(crate) fn admit_connection(&self, name: &str, size: usize, used: usize) -> Option<User> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (connections, part) = all.get(name).cloned().unwrap_or_default();
         if !has_room(size, used, connections.strong_count()) {
@@ -54,29 +54,39 @@ impl Users {
 
 impl UserShare {
     fn new() -> Arc<Self> {
-        let room = Arc::new(Semaphore::new(REQUESTS_PER_USER_MAX));
-        Arc::new(Self { room, worked_us: AtomicU64::new(0), pause: tokio::sync::Mutex::default() })
+        let request_permits = Arc::new(Semaphore::new(REQUESTS_PER_USER_MAX));
+        Arc::new(Self {
+            request_permits,
+            time_slice_used_us: AtomicU64::new(0),
+            yield_lock: tokio::sync::Mutex::default(),
+        })
     }
 
     /// Waits until the user may begin a request, and yields first if the user's time slice is used
     /// up. Tokio is fair to tasks, not to users, and a user can have thousands of tasks: one for
     /// each connection. Most requests never wait, so a limit on their number alone would not slow
     /// that user.
-    pub(crate) async fn room_for(&self, body_bytes: usize) -> Option<OwnedSemaphorePermit> {
-        if self.worked_us.load(Relaxed) >= SLICE_US {
-            let _alone = self.pause.lock().await;
-            if self.worked_us.load(Relaxed) >= SLICE_US {
+    pub(crate) async fn acquire_request_permit(
+        &self,
+        body_bytes: usize,
+    ) -> Option<OwnedSemaphorePermit> {
+        if self.time_slice_used_us.load(Relaxed) >= USER_TIME_SLICE_US {
+            let _alone = self.yield_lock.lock().await;
+            if self.time_slice_used_us.load(Relaxed) >= USER_TIME_SLICE_US {
                 tokio::task::yield_now().await;
-                self.worked_us.store(0, Relaxed);
+                self.time_slice_used_us.store(0, Relaxed);
             }
         }
-        Arc::clone(&self.room).acquire_many_owned(1 + (body_bytes >> 12) as u32).await.ok()
+        Arc::clone(&self.request_permits)
+            .acquire_many_owned(1 + (body_bytes >> 12) as u32)
+            .await
+            .ok()
     }
 
     /// Runs one poll of a request's handler, and charges the elapsed time to the user's time slice.
-    pub(crate) fn work<T>(&self, step: impl FnOnce() -> T) -> T {
+    pub(crate) fn charge_time<T>(&self, step: impl FnOnce() -> T) -> T {
         let (begun, done) = (Instant::now(), step());
-        self.worked_us.fetch_add(begun.elapsed().as_micros() as u64, Relaxed);
+        self.time_slice_used_us.fetch_add(begun.elapsed().as_micros() as u64, Relaxed);
         done
     }
 }
@@ -88,11 +98,11 @@ mod tests {
     #[tokio::test]
     async fn requests_count_for_their_user_after_its_last_connection() {
         let users = Users::default();
-        let connect = || users.admit("bob", 4, 0).expect("there is room");
+        let connect = || users.admit_connection("bob", 4, 0).expect("there is room");
         let part = Arc::clone(&*connect());
-        let request = part.room_for(0).await;
-        assert_eq!(connect().room.available_permits(), REQUESTS_PER_USER_MAX - 1);
+        let request = part.acquire_request_permit(0).await;
+        assert_eq!(connect().request_permits.available_permits(), REQUESTS_PER_USER_MAX - 1);
         drop(request);
-        assert_eq!(connect().room.available_permits(), REQUESTS_PER_USER_MAX);
+        assert_eq!(connect().request_permits.available_permits(), REQUESTS_PER_USER_MAX);
     }
 }

@@ -20,21 +20,21 @@ use tokio::sync::{Mutex as Lock, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 
 /// Maximum size in bytes of a frame that may be queued to share a system call with other frames.
-const SMALL_BYTES_MAX: usize = 16 << 10;
+const QUEUED_FRAME_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of bytes in a connection's send queue. If the queue is full, further callers wait
 /// for the socket.
 const SEND_QUEUE_BYTES_MAX: usize = 256 << 10;
 
 /// Sends frames on a connection. Dropping the writer closes the connection's sending direction.
 pub(crate) struct FrameWriter {
-    shared: Arc<Shared>,
+    shared: Arc<WriterState>,
 }
 
-struct Shared {
+struct WriterState {
     half: Arc<Lock<WriteHalf>>,
     queue: Mutex<SendQueue>,
     /// Cancelled when the connection has ended, on either side.
-    ended: CancellationToken,
+    connection_ended: CancellationToken,
 }
 
 /// Frames that wait for the next system call.
@@ -46,13 +46,13 @@ struct SendQueue {
     has_writer: bool,
 }
 
-type Half = OwnedMutexGuard<WriteHalf>;
+type LockedWriteHalf = OwnedMutexGuard<WriteHalf>;
 
-fn gone() -> Error {
+fn connection_reset_error() -> Error {
     Error::from(ErrorKind::ConnectionReset)
 }
 
-impl Shared {
+impl WriterState {
     fn queue(&self) -> MutexGuard<'_, SendQueue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -70,7 +70,7 @@ impl Shared {
     }
 
     /// Takes the queued pieces.
-    fn take(&self) -> VecDeque<Bytes> {
+    fn take_queued(&self) -> VecDeque<Bytes> {
         let mut queue = self.queue();
         queue.bytes = 0;
         std::mem::take(&mut queue.pieces)
@@ -78,37 +78,41 @@ impl Shared {
 
     /// Takes the queued buffers, for the caller that writes them to the socket. If the queue is
     /// empty, returns `None` and relieves the caller of that duty.
-    fn take_or_resign(&self) -> Option<VecDeque<Bytes>> {
+    fn take_queued_or_stop_writing(&self) -> Option<VecDeque<Bytes>> {
         let mut queue = self.queue();
         queue.has_writer = !queue.pieces.is_empty();
         queue.bytes = 0;
         queue.has_writer.then(|| std::mem::take(&mut queue.pieces))
     }
 
-    fn failed(&self, e: Error) -> Error {
-        self.ended.cancel();
+    fn end_with_error(&self, e: Error) -> Error {
+        self.connection_ended.cancel();
         e
     }
 
-    async fn lock(&self) -> Result<Half> {
+    async fn lock(&self) -> Result<LockedWriteHalf> {
         let lock = Arc::clone(&self.half).lock_owned();
-        self.ended.run_until_cancelled(lock).await.ok_or_else(gone)
+        self.connection_ended.run_until_cancelled(lock).await.ok_or_else(connection_reset_error)
     }
 
     /// Writes all pieces, and waits for the socket if necessary.
-    async fn write(&self, half: &mut Half, pieces: &mut VecDeque<Bytes>) -> Result<()> {
+    async fn write(&self, half: &mut LockedWriteHalf, pieces: &mut VecDeque<Bytes>) -> Result<()> {
         let all = async {
             while !half.try_write(pieces)? {
                 half.writable().await?;
             }
             Ok(())
         };
-        let written = self.ended.run_until_cancelled(all).await;
-        written.unwrap_or_else(|| Err(gone())).map_err(|e| self.failed(e))
+        let written = self.connection_ended.run_until_cancelled(all).await;
+        written.unwrap_or_else(|| Err(connection_reset_error())).map_err(|e| self.end_with_error(e))
     }
 
     /// Writes the queue until it is empty.
-    async fn write_queue(self: Arc<Self>, half: Option<Half>, mut pieces: VecDeque<Bytes>) {
+    async fn write_queue(
+        self: Arc<Self>,
+        half: Option<LockedWriteHalf>,
+        mut pieces: VecDeque<Bytes>,
+    ) {
         let mut half = match half {
             Some(half) => half,
             None => match self.lock().await {
@@ -120,7 +124,7 @@ impl Shared {
             if self.write(&mut half, &mut pieces).await.is_err() {
                 return;
             }
-            match self.take_or_resign() {
+            match self.take_queued_or_stop_writing() {
                 Some(more) => pieces = more,
                 None => return,
             }
@@ -130,7 +134,7 @@ impl Shared {
 
 /// A guard for the caller that must write the send queue to the socket. If that caller is
 /// cancelled, dropping the guard spawns a task that takes over.
-struct QueueWriter(Option<Arc<Shared>>);
+struct QueueWriter(Option<Arc<WriterState>>);
 
 impl QueueWriter {
     fn write_queue(mut self) -> Result<()> {
@@ -139,8 +143,8 @@ impl QueueWriter {
             tokio::spawn(shared.write_queue(None, VecDeque::new()));
             return Ok(());
         };
-        while let Some(mut pieces) = shared.take_or_resign() {
-            if !half.try_write(&mut pieces).map_err(|e| shared.failed(e))? {
+        while let Some(mut pieces) = shared.take_queued_or_stop_writing() {
+            if !half.try_write(&mut pieces).map_err(|e| shared.end_with_error(e))? {
                 tokio::spawn(shared.write_queue(Some(half), pieces));
                 return Ok(());
             }
@@ -162,9 +166,9 @@ impl Drop for QueueWriter {
 }
 
 impl FrameWriter {
-    pub(crate) fn new(half: WriteHalf, ended: CancellationToken) -> Self {
+    pub(crate) fn new(half: WriteHalf, connection_ended: CancellationToken) -> Self {
         let half = Arc::new(Lock::new(half));
-        Self { shared: Arc::new(Shared { half, queue: Mutex::default(), ended }) }
+        Self { shared: Arc::new(WriterState { half, queue: Mutex::default(), connection_ended }) }
     }
 
     /// Sends frames together, in order. `crowded` says that other callers probably send at the same
@@ -180,9 +184,9 @@ impl FrameWriter {
             frames.into_iter().flat_map(|f| <[_; 2]>::from(f.segments())).collect();
         let bytes: usize = pieces.iter().map(Bytes::len).sum();
         pieces.retain(|piece| !piece.is_empty());
-        if crowded && bytes <= SMALL_BYTES_MAX {
-            if shared.ended.is_cancelled() {
-                return Err(gone());
+        if crowded && bytes <= QUEUED_FRAME_BYTES_MAX {
+            if shared.connection_ended.is_cancelled() {
+                return Err(connection_reset_error());
             }
             match shared.enqueue(bytes, &mut pieces) {
                 Some(true) => return Ok(()),
@@ -196,13 +200,13 @@ impl FrameWriter {
         }
         let mut half = shared.lock().await?;
         // Frames that are already queued are written first, to keep the order.
-        let mut all = shared.take();
+        let mut all = shared.take_queued();
         all.append(&mut pieces);
-        if half.try_write(&mut all).map_err(|e| shared.failed(e))? {
+        if half.try_write(&mut all).map_err(|e| shared.end_with_error(e))? {
             return Ok(());
         }
         let shared = Arc::clone(shared);
         let rest = tokio::spawn(async move { shared.write(&mut half, &mut all).await });
-        rest.await.map_err(|_| gone())?
+        rest.await.map_err(|_| connection_reset_error())?
     }
 }

@@ -18,16 +18,16 @@ use bytes::{Bytes, BytesMut};
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{link::StepCounter, sums::Sums};
+use super::{link::ProgressCounter, sums::SectionChecksums};
 use crate::{
-    checksums::{Checksums, Comparison, UNIT_BYTES, Verdict},
+    checksums::{ChecksumVerdict, ChecksumVerifier, Checksums, UNIT_BYTES},
     error::{ErrorKind, S3Error},
     operation::Operation,
     types::ObjectInfo,
 };
 
 /// Maximum number of bytes that an upload's body hands to its HTTP connection at once.
-const FRAME_BYTES: usize = 1 << 20;
+const BODY_FRAME_BYTES_MAX: usize = 1 << 20;
 
 /// The bytes of an upload, as a list of buffers, so that they needn't be copied into one buffer.
 #[derive(Debug, Clone, Default)]
@@ -50,14 +50,14 @@ impl UploadBody {
 
     /// Converts the upload's bytes into a stream for the SDK. Each buffer that the connection takes
     /// increments the progress counter `steps`.
-    pub(super) fn into_stream(self, steps: StepCounter) -> ByteStream {
-        let left = self.len();
+    pub(super) fn into_stream(self, steps: ProgressCounter) -> ByteStream {
+        let remaining_bytes = self.len();
         let mut pieces = VecDeque::from(self.pieces);
         pieces.retain(|p| !p.is_empty());
-        if pieces.len() <= 1 && left <= FRAME_BYTES as u64 {
+        if pieces.len() <= 1 && remaining_bytes <= BODY_FRAME_BYTES_MAX as u64 {
             return ByteStream::from(pieces.pop_front().unwrap_or_default());
         }
-        ByteStream::new(SdkBody::from_body_1_x(Pieces { pieces, left, steps }))
+        ByteStream::new(SdkBody::from_body_1_x(BufferListBody { pieces, remaining_bytes, steps }))
     }
 }
 
@@ -88,13 +88,13 @@ impl<const N: usize> From<&'static [u8; N]> for UploadBody {
 }
 
 /// A list of buffers as an HTTP body of known length.
-struct Pieces {
+struct BufferListBody {
     pieces: VecDeque<Bytes>,
-    left: u64,
-    steps: StepCounter,
+    remaining_bytes: u64,
+    steps: ProgressCounter,
 }
 
-impl Body for Pieces {
+impl Body for BufferListBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -103,20 +103,20 @@ impl Body for Pieces {
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let Some(mut frame) = self.pieces.pop_front() else { return Poll::Ready(None) };
-        if frame.len() > FRAME_BYTES {
-            self.pieces.push_front(frame.split_off(FRAME_BYTES));
+        if frame.len() > BODY_FRAME_BYTES_MAX {
+            self.pieces.push_front(frame.split_off(BODY_FRAME_BYTES_MAX));
         }
-        self.left -= frame.len() as u64;
+        self.remaining_bytes -= frame.len() as u64;
         self.steps.step();
         Poll::Ready(Some(Ok(Frame::data(frame))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.left == 0
+        self.remaining_bytes == 0
     }
 
     fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left)
+        SizeHint::with_exact(self.remaining_bytes)
     }
 }
 
@@ -125,11 +125,11 @@ pub struct GetBody {
     pub(super) info: ObjectInfo,
     pub(super) range: Range<u64>,
     pub(super) stream: ByteStream,
-    pub(super) received: u64,
+    pub(super) received_bytes: u64,
     pub(super) key: String,
     pub(super) idle: Duration,
-    pub(super) compared: Comparison,
-    pub(super) doubt: Option<u32>,
+    pub(super) verifier: ChecksumVerifier,
+    pub(super) mismatch_fingerprint: Option<u32>,
     /// The permit for one S3 request in flight. It is held until the body is read or dropped,
     /// because an open body still occupies a connection.
     pub(super) _permit: OwnedSemaphorePermit,
@@ -154,23 +154,23 @@ impl GetBody {
         self.range.clone()
     }
 
-    fn expected(&self) -> u64 {
+    fn expected_bytes(&self) -> u64 {
         self.range.end - self.range.start
     }
 
     /// Sets the checksums to compare with, if they are known.
-    pub(super) fn compare_with(&mut self, known: &Sums) {
-        if !known.is_empty() && self.received == 0 {
+    pub(super) fn compare_with(&mut self, known: &SectionChecksums) {
+        if !known.is_empty() && self.received_bytes == 0 {
             let first = self.range.start.div_ceil(UNIT_BYTES);
-            let from_first = (first..).map(|unit| known.of_unit(unit));
-            self.compared = Comparison::units(from_first, true, &self.range, self.info.size);
+            let from_first = (first..).map(|unit| known.crc_of_unit(unit));
+            self.verifier = ChecksumVerifier::units(from_first, true, &self.range, self.info.size);
         }
     }
 
     /// Returns a fingerprint of the received bytes if they don't match recorded checksums that may
     /// be from an earlier version of the object. Valid only after the last piece was read.
-    pub(super) fn doubt(&self) -> Option<u32> {
-        self.doubt
+    pub(super) fn mismatch_fingerprint(&self) -> Option<u32> {
+        self.mismatch_fingerprint
     }
 
     /// Returns the next piece of the body. Returns `None` only after the whole range was received.
@@ -183,16 +183,21 @@ impl GetBody {
                     return Err(fail(ErrorKind::Timeout, &self.key, text));
                 }
                 Ok(Some(Err(e))) => {
-                    let text =
-                        format!("body broke at {} of {}: {e}", self.received, self.expected());
+                    let text = format!(
+                        "body broke at {} of {}: {e}",
+                        self.received_bytes,
+                        self.expected_bytes()
+                    );
                     return Err(fail(ErrorKind::Integrity, &self.key, text));
                 }
                 Ok(Some(Ok(piece))) => piece,
-                Ok(None) if self.received == self.expected() => {
-                    match std::mem::replace(&mut self.compared, Comparison::Nothing).end() {
-                        Verdict::Right => {}
-                        Verdict::Doubtful(bytes) => self.doubt = Some(bytes),
-                        Verdict::Wrong => {
+                Ok(None) if self.received_bytes == self.expected_bytes() => {
+                    match std::mem::replace(&mut self.verifier, ChecksumVerifier::Nothing).end() {
+                        ChecksumVerdict::Right => {}
+                        ChecksumVerdict::Inconclusive(bytes) => {
+                            self.mismatch_fingerprint = Some(bytes)
+                        }
+                        ChecksumVerdict::Wrong => {
                             let text = format!("{:?} does not match its checksums", self.range);
                             return Err(fail(ErrorKind::Corrupt, &self.key, text));
                         }
@@ -200,18 +205,21 @@ impl GetBody {
                     return Ok(None);
                 }
                 Ok(None) => {
-                    let text =
-                        format!("body ended at {} of {} bytes", self.received, self.expected());
+                    let text = format!(
+                        "body ended at {} of {} bytes",
+                        self.received_bytes,
+                        self.expected_bytes()
+                    );
                     return Err(fail(ErrorKind::Integrity, &self.key, text));
                 }
             };
-            self.received += piece.len() as u64;
-            if self.received > self.expected() {
-                let text = format!("body is longer than {} bytes", self.expected());
+            self.received_bytes += piece.len() as u64;
+            if self.received_bytes > self.expected_bytes() {
+                let text = format!("body is longer than {} bytes", self.expected_bytes());
                 return Err(fail(ErrorKind::Integrity, &self.key, text));
             }
             if !piece.is_empty() {
-                self.compared.take(&piece);
+                self.verifier.take(&piece);
                 return Ok(Some(piece));
             }
         }
@@ -220,14 +228,14 @@ impl GetBody {
     /// Reads the whole body into memory. The caller must limit the range.
     pub async fn collect(mut self) -> Result<Bytes, S3Error> {
         let Some(first) = self.next().await? else { return Ok(Bytes::new()) };
-        if first.len() as u64 == self.expected() {
+        if first.len() as u64 == self.expected_bytes() {
             // One more poll sees the end of the body, which frees the connection.
             self.next().await?;
             return Ok(first);
         }
         // The length is only the server's claim, so at most 16 MiB are allocated in advance. The
         // buffer then grows with the received bytes.
-        let mut all = BytesMut::with_capacity(self.expected().min(16 << 20) as usize);
+        let mut all = BytesMut::with_capacity(self.expected_bytes().min(16 << 20) as usize);
         all.extend_from_slice(&first);
         while let Some(piece) = self.next().await? {
             all.extend_from_slice(&piece);

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Maximum length of an S3 error's text in bytes. A longer text is truncated.
-const MESSAGE_BYTES_MAX: usize = 400;
+const ERROR_MESSAGE_BYTES_MAX: usize = 400;
 
 pub(super) fn classify<E>(op: Operation, key: &str, error: SdkError<E, HttpResponse>) -> S3Error
 where
@@ -30,15 +30,15 @@ where
             let text = reply.err().message().unwrap_or_default();
             // Code and text are empty if the reply is a HEAD's, or cannot be parsed.
             let message = format!("HTTP {status} {code} {text}").trim_end().to_owned();
-            (of_reply(op, status, code), message)
+            (kind_of_reply(op, status, code), message)
         }
         SdkError::ResponseError(reply) => {
             // The reply can't be parsed, mostly because it was cut off. A 4xx status still proves
             // that S3 refused the request.
             let status = reply.raw().status().as_u16();
             let kind = match status {
-                400..=499 => of_reply(op, status, ""),
-                _ => unknown(op, ErrorKind::Server),
+                400..=499 => kind_of_reply(op, status, ""),
+                _ => kind_for_unknown_outcome(op, ErrorKind::Server),
             };
             (kind, format!("HTTP {status}: {}", DisplayErrorContext(&error)))
         }
@@ -46,19 +46,19 @@ where
             let kind = if never_connected(&error) {
                 ErrorKind::Connect
             } else {
-                unknown(op, ErrorKind::Timeout)
+                kind_for_unknown_outcome(op, ErrorKind::Timeout)
             };
             (kind, "no reply in time".to_owned())
         }
         SdkError::DispatchFailure(failure) => {
-            (of_connector(op, failure.as_connector_error(), &error), causes(&error))
+            (kind_of_connector_error(op, failure.as_connector_error(), &error), causes_text(&error))
         }
         SdkError::ConstructionFailure(_) => {
-            let text = causes(&error);
+            let text = causes_text(&error);
             let lacks_key = is_about_credentials(&text);
             (if lacks_key { ErrorKind::Credentials } else { ErrorKind::Invalid }, text)
         }
-        _ => (unknown(op, ErrorKind::Server), causes(&error)),
+        _ => (kind_for_unknown_outcome(op, ErrorKind::Server), causes_text(&error)),
     };
     // No credentials were found, so no request was sent. The SDK's text is a dump of all its
     // providers, and is replaced by a short message.
@@ -68,7 +68,7 @@ where
             Err(_) => "no credentials found".to_owned(),
         };
     }
-    let mut message = shorten(message);
+    let mut message = truncate_message(message);
     match kind {
         ErrorKind::Archived => message += "; the object is archived: restore it with an S3 tool",
         ErrorKind::Tls => {
@@ -81,19 +81,19 @@ where
 }
 
 /// The error for a request that got no reply in time.
-pub(super) fn silent(op: Operation, key: &str) -> S3Error {
-    S3Error::new(unknown(op, ErrorKind::Timeout), op, key, "no reply in time")
+pub(super) fn no_reply_error(op: Operation, key: &str) -> S3Error {
+    S3Error::new(kind_for_unknown_outcome(op, ErrorKind::Timeout), op, key, "no reply in time")
 }
 
 /// Whether S3 refused a HEAD without giving a reason, because the reply to a HEAD has no body.
 /// Expired credentials and a missing permission then look the same.
-pub(super) fn lacks_reason(error: &S3Error) -> bool {
+pub(super) fn is_refusal_without_reason(error: &S3Error) -> bool {
     let words = error.message.split(';').next().unwrap_or_default().split_whitespace().count();
     matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid) && words == 2
 }
 
 /// The texts of an error's causes, without the SDK's dump of its structures.
-fn causes(error: &(dyn Error + 'static)) -> String {
+fn causes_text(error: &(dyn Error + 'static)) -> String {
     let mut texts: Vec<String> =
         std::iter::successors(error.source(), |e| (*e).source()).map(|e| e.to_string()).collect();
     texts.retain(|text| !["io error", "other", "client error (Connect)"].contains(&text.as_str()));
@@ -103,11 +103,11 @@ fn causes(error: &(dyn Error + 'static)) -> String {
 
 /// Returns the error kind for a request whose outcome is unknown: `Ambiguous` for a mutation, and
 /// `otherwise` for a read.
-fn unknown(op: Operation, otherwise: ErrorKind) -> ErrorKind {
+fn kind_for_unknown_outcome(op: Operation, otherwise: ErrorKind) -> ErrorKind {
     if op.is_mutation() { ErrorKind::Ambiguous } else { otherwise }
 }
 
-fn of_reply(op: Operation, status: u16, code: &str) -> ErrorKind {
+fn kind_of_reply(op: Operation, status: u16, code: &str) -> ErrorKind {
     // S3's error code takes precedence over the HTTP status, because CompleteMultipartUpload and
     // CopyObject may return an error with status 200.
     match code {
@@ -150,11 +150,11 @@ fn of_reply(op: Operation, status: u16, code: &str) -> ErrorKind {
         501 => ErrorKind::Invalid,
         503 if !op.is_mutation() => ErrorKind::Throttled,
         300..=499 => ErrorKind::Invalid,
-        _ => unknown(op, ErrorKind::Server),
+        _ => kind_for_unknown_outcome(op, ErrorKind::Server),
     }
 }
 
-fn of_connector(
+fn kind_of_connector_error(
     op: Operation,
     connector: Option<&ConnectorError>,
     error: &(dyn Error + 'static),
@@ -171,9 +171,9 @@ fn of_connector(
         return ErrorKind::Credentials;
     }
     match connector {
-        Some(c) if c.is_timeout() => unknown(op, ErrorKind::Timeout),
+        Some(c) if c.is_timeout() => kind_for_unknown_outcome(op, ErrorKind::Timeout),
         Some(c) if c.is_user() && !sent => ErrorKind::Invalid,
-        _ => unknown(op, ErrorKind::Connect),
+        _ => kind_for_unknown_outcome(op, ErrorKind::Connect),
     }
 }
 
@@ -206,9 +206,9 @@ fn find<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a 
     None
 }
 
-fn shorten(mut message: String) -> String {
-    if message.len() > MESSAGE_BYTES_MAX {
-        let mut end = MESSAGE_BYTES_MAX;
+fn truncate_message(mut message: String) -> String {
+    if message.len() > ERROR_MESSAGE_BYTES_MAX {
+        let mut end = ERROR_MESSAGE_BYTES_MAX;
         while !message.is_char_boundary(end) {
             end -= 1;
         }
@@ -226,10 +226,10 @@ mod tests {
     #[test]
     fn server_errors_of_mutations_are_ambiguous_and_of_reads_are_not() {
         for status in [500, 502, 503, 504, 599] {
-            assert_eq!(of_reply(Operation::Put, status, ""), ErrorKind::Ambiguous, "{status}");
-            assert!(of_reply(Operation::Get, status, "") != ErrorKind::Ambiguous, "{status}");
+            assert_eq!(kind_of_reply(Operation::Put, status, ""), ErrorKind::Ambiguous, "{status}");
+            assert!(kind_of_reply(Operation::Get, status, "") != ErrorKind::Ambiguous, "{status}");
         }
-        assert_eq!(of_reply(Operation::Put, 503, "SlowDown"), ErrorKind::Throttled);
+        assert_eq!(kind_of_reply(Operation::Put, 503, "SlowDown"), ErrorKind::Throttled);
     }
 
     #[test]
@@ -249,7 +249,7 @@ mod tests {
             (412, "PreconditionFailed", CheckObject),
         ] {
             for op in [Operation::Get, Operation::Put] {
-                assert_eq!(of_reply(op, status, code).advice(), advice, "{op} {code}");
+                assert_eq!(kind_of_reply(op, status, code).advice(), advice, "{op} {code}");
             }
         }
     }
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn an_error_under_status_200_is_an_error() {
         let op = Operation::CompleteMultipart;
-        assert_eq!(of_reply(op, 200, "InternalError"), ErrorKind::Ambiguous);
-        assert_eq!(of_reply(op, 200, "PreconditionFailed"), ErrorKind::PreconditionFailed);
+        assert_eq!(kind_of_reply(op, 200, "InternalError"), ErrorKind::Ambiguous);
+        assert_eq!(kind_of_reply(op, 200, "PreconditionFailed"), ErrorKind::PreconditionFailed);
     }
 }

@@ -30,7 +30,7 @@ use aws_smithy_runtime_api::client::{
 use aws_smithy_types::{retry::RetryConfig, timeout::TimeoutConfig};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-use super::{blank::BlankKeys, credentials::RenewingProvider, self_signed};
+use super::{blank::BlankKeyUnescaper, credentials::RenewingProvider, self_signed};
 use crate::config::BucketConfig;
 
 const REGION_DEFAULT: &str = "us-east-1";
@@ -47,7 +47,7 @@ pub(super) struct Connectors {
 }
 
 /// Returns the value of an environment variable, unless it is unset or empty.
-pub(super) fn variable(name: &str) -> Option<String> {
+pub(super) fn env_variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
@@ -59,7 +59,7 @@ pub(super) async fn profiles() -> ProfileSet {
 }
 
 pub(super) async fn client(config: &BucketConfig) -> Client {
-    let ((tls, bundle), unusable) = match trusted().await {
+    let ((tls, bundle), tls_config_error) = match load_trusted_certificates().await {
         Ok(trusted) => (trusted, None),
         Err(why) => (Default::default(), Some(why)),
     };
@@ -79,7 +79,7 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
     }
     let shared = loader.load().await;
 
-    let endpoint = config.endpoint.clone().or_else(|| variable("AWS_ENDPOINT_URL_S3"));
+    let endpoint = config.endpoint.clone().or_else(|| env_variable("AWS_ENDPOINT_URL_S3"));
     let endpoint = endpoint.or_else(|| shared.endpoint_url().map(str::to_owned));
     let plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
     let s3_http = match &endpoint {
@@ -101,8 +101,11 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
         .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
         .force_path_style(config.path_style.unwrap_or(endpoint.is_some()))
         .identity_cache(IdentityCache::no_cache())
-        .interceptor(Gate { read_only: config.read_only, unusable: unusable.filter(|_| !plain) })
-        .interceptor(BlankKeys);
+        .interceptor(RequestGate {
+            read_only: config.read_only,
+            tls_config_error: tls_config_error.filter(|_| !plain),
+        })
+        .interceptor(BlankKeyUnescaper);
     if let Some(endpoint) = &config.endpoint {
         // The endpoint in the configuration also takes precedence over AWS_ENDPOINT_URL_S3.
         sdk = sdk.endpoint_url(endpoint.clone());
@@ -128,14 +131,14 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
 
 /// An SDK interceptor that refuses S3 requests that must not be sent.
 #[derive(Debug)]
-struct Gate {
+struct RequestGate {
     /// If set, every request that would change the bucket is refused (R105).
     read_only: bool,
     /// If set, the client's TLS settings are unusable, and all requests are refused with this text.
-    unusable: Option<String>,
+    tls_config_error: Option<String>,
 }
 
-impl Intercept for Gate {
+impl Intercept for RequestGate {
     fn name(&self) -> &'static str {
         "ebb-gate"
     }
@@ -146,7 +149,7 @@ impl Intercept for Gate {
         _: &RuntimeComponents,
         bag: &mut ConfigBag,
     ) -> Result<(), BoxError> {
-        if let Some(why) = &self.unusable {
+        if let Some(why) = &self.tls_config_error {
             return Err(why.as_str().into());
         }
         let operation = bag.load::<Metadata>().map_or("", Metadata::name);
@@ -157,8 +160,8 @@ impl Intercept for Gate {
 
 /// Loads the certificates of `AWS_CA_BUNDLE` or the profile's `ca_bundle`, or else those of the
 /// machine. Also returns the bundle's certificates as a list.
-async fn trusted() -> Result<(TlsContext, Vec<CertificateDer<'static>>), String> {
-    let (setting, path) = match (variable("AWS_CA_BUNDLE"), profiles().await.get("ca_bundle")) {
+async fn load_trusted_certificates() -> Result<(TlsContext, Vec<CertificateDer<'static>>), String> {
+    let (setting, path) = match (env_variable("AWS_CA_BUNDLE"), profiles().await.get("ca_bundle")) {
         (Some(path), _) => ("AWS_CA_BUNDLE", path),
         (None, Some(path)) => ("the profile's ca_bundle", path.to_owned()),
         (None, None) => return Ok(Default::default()),

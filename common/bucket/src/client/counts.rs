@@ -13,7 +13,7 @@ use crate::{
 };
 
 #[derive(Debug, Default)]
-pub(super) struct Counts(Mutex<RequestStats>);
+pub(super) struct RequestCounters(Mutex<RequestStats>);
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RequestStats {
@@ -23,13 +23,13 @@ pub(super) struct RequestStats {
     waited: Duration,
 }
 
-impl Counts {
+impl RequestCounters {
     pub(super) fn state(&self) -> RequestStats {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Counts an attempt when it begins, because S3 bills it even if the caller stops waiting.
-    pub(super) fn sent(&self, op: Operation) {
+    pub(super) fn record_attempt_start(&self, op: Operation) {
         use Operation::*;
         let requests = &mut self.0.lock().unwrap_or_else(PoisonError::into_inner).requests;
         *match op {
@@ -44,7 +44,7 @@ impl Counts {
     }
 
     /// Records the duration of an S3 request's attempt, and whether the attempt failed.
-    pub(super) fn ended(&self, took: Duration, error: Option<&S3Error>) {
+    pub(super) fn record_attempt_end(&self, took: Duration, error: Option<&S3Error>) {
         use ErrorKind::{Conflict, NotFound, PreconditionFailed};
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.is_failing =

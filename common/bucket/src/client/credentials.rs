@@ -4,9 +4,9 @@
 //! them. So its cache is off, and [`RenewingProvider`] asks a new chain of providers:
 //! * when a profile file has changed;
 //! * when half of the credentials' lifetime is over, or five minutes before their end if that is
-//! later;
-//! * after S3 refused a request, at most once in [`LOAD_EVERY`]; if the refusal was `AccessDenied`,
-//! at most once in [`LOAD_AFTER_DENIAL`].
+//!   later;
+//! * after S3 refused a request, at most once in [`RELOAD_INTERVAL_MIN`]; if the refusal was
+//!   `AccessDenied`, at most once in [`RELOAD_INTERVAL_AFTER_DENIAL`].
 //!
 //! If the chain fails, the last credentials stay in use until they expire.
 
@@ -28,76 +28,79 @@ use aws_smithy_runtime_api::client::interceptors::context::{
     AfterDeserializationInterceptorContextRef, BeforeTransmitInterceptorContextMut,
 };
 
-use super::connect::{Connectors, variable};
+use super::connect::{Connectors, env_variable};
 use super::web_identity::WebIdentity;
 
 /// Minimum time between two loads of credentials, unless a profile file has changed.
-const LOAD_EVERY: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Minimum time between two loads of credentials after `AccessDenied`. That error may mean that the
 /// credentials were revoked, but every forbidden object causes it too.
-const LOAD_AFTER_DENIAL: Duration = Duration::from_secs(60);
+const RELOAD_INTERVAL_AFTER_DENIAL: Duration = Duration::from_secs(60);
 /// Timeout for loading credentials from the providers.
 const CREDENTIALS_LOAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// Credentials are renewed at most this long before they expire.
-const RENEW_BEFORE: Duration = Duration::from_secs(300);
+const RENEW_BEFORE_EXPIRY_MAX: Duration = Duration::from_secs(300);
 /// A placeholder access key for a process without credentials. Requests with this key are sent
 /// unsigned.
-const ANONYMOUS: &str = "EBB-ANONYMOUS";
+const ANONYMOUS_ACCESS_KEY: &str = "EBB-ANONYMOUS";
 
 /// Provides credentials to the SDK, and renews them. The provider is also an SDK interceptor, so
 /// that it sees when S3 refuses the credentials.
 #[derive(Clone, Debug)]
-pub(super) struct RenewingProvider(Arc<Inner>);
+pub(super) struct RenewingProvider(Arc<ProviderState>);
 
 #[derive(Debug)]
-struct Inner {
+struct ProviderState {
     connectors: Connectors,
     /// Whether to send requests unsigned if no credentials are found, because the bucket may be
     /// public.
     may_be_anonymous: bool,
-    files: Vec<PathBuf>,
+    profile_files: Vec<PathBuf>,
     state: Mutex<CredentialsState>,
     /// Held while credentials are loaded, so that only one request loads them.
-    loading: tokio::sync::Mutex<()>,
+    load_lock: tokio::sync::Mutex<()>,
 }
 
 /// Inode, size and time of the last change of each profile file.
-type Versions = Vec<Option<(u64, u64, i64, i64)>>;
+type ProfileFileVersions = Vec<Option<(u64, u64, i64, i64)>>;
 
 #[derive(Debug, Default)]
 struct CredentialsState {
     credentials: Option<Credentials>,
     renew_at: Option<SystemTime>,
     /// The inode, size and ctime of each profile file just before credentials were last loaded.
-    versions: Versions,
+    file_versions: ProfileFileVersions,
     loaded: Option<Instant>,
     /// Whether S3 has refused a request since credentials were last loaded.
-    is_refused: bool,
+    was_refused_since_load: bool,
     /// Why the last load of credentials failed, if no usable credentials remain.
-    failure: Option<String>,
+    load_error: Option<String>,
 }
 
 impl CredentialsState {
     /// The credentials, unless they have expired or a profile file has changed.
-    fn usable(&self, versions: &Versions) -> Option<Credentials> {
+    fn usable_credentials(&self, file_versions: &ProfileFileVersions) -> Option<Credentials> {
         let is_live = |c: &Credentials| c.expiry().is_none_or(|end| SystemTime::now() < end);
-        self.credentials.clone().filter(|c| is_live(c) && self.versions == *versions)
+        self.credentials.clone().filter(|c| is_live(c) && self.file_versions == *file_versions)
     }
 
     /// Returns the result of the last load of credentials, if that load has only just ended.
     /// Otherwise all waiting requests would, one after the other, ask a provider that fails or
     /// gives expired credentials.
-    fn just_loaded(&self, versions: &Versions) -> Option<provider::Result> {
-        self.loaded.filter(|at| at.elapsed() < LOAD_EVERY && self.versions == *versions)?;
-        match &self.failure {
+    fn recent_load_result(&self, file_versions: &ProfileFileVersions) -> Option<provider::Result> {
+        self.loaded.filter(|at| {
+            at.elapsed() < RELOAD_INTERVAL_MIN && self.file_versions == *file_versions
+        })?;
+        match &self.load_error {
             Some(why) => Some(Err(CredentialsError::provider_error(why.clone()))),
             None => self.credentials.clone().map(Ok),
         }
     }
 
-    fn is_due(&self) -> bool {
+    fn is_reload_due(&self) -> bool {
         let is_old = self.renew_at.is_some_and(|at| at <= SystemTime::now());
-        (is_old || self.is_refused) && self.loaded.is_none_or(|at| at.elapsed() >= LOAD_EVERY)
+        (is_old || self.was_refused_since_load)
+            && self.loaded.is_none_or(|at| at.elapsed() >= RELOAD_INTERVAL_MIN)
     }
 }
 
@@ -105,75 +108,90 @@ impl RenewingProvider {
     pub(super) fn new(connectors: Connectors, may_be_anonymous: bool) -> Self {
         let home = std::env::home_dir().unwrap_or_default();
         let file = |(name, default): (&str, &str)| {
-            let path = variable(name).unwrap_or_else(|| default.to_owned());
+            let path = env_variable(name).unwrap_or_else(|| default.to_owned());
             path.strip_prefix("~/").map_or_else(|| PathBuf::from(&path), |rest| home.join(rest))
         };
-        let files = [
+        let profile_files = [
             ("AWS_SHARED_CREDENTIALS_FILE", "~/.aws/credentials"),
             ("AWS_CONFIG_FILE", "~/.aws/config"),
         ];
-        let (files, state, loading) =
-            (files.map(file).into(), Mutex::default(), Default::default());
-        Self(Arc::new(Inner { connectors, may_be_anonymous, files, state, loading }))
+        let (profile_files, state, load_lock) =
+            (profile_files.map(file).into(), Mutex::default(), Default::default());
+        Self(Arc::new(ProviderState {
+            connectors,
+            may_be_anonymous,
+            profile_files,
+            state,
+            load_lock,
+        }))
     }
 
     fn state(&self) -> MutexGuard<'_, CredentialsState> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn versions(&self) -> Versions {
+    fn file_versions(&self) -> ProfileFileVersions {
         let version = |m: std::fs::Metadata| (m.ino(), m.size(), m.ctime(), m.ctime_nsec());
-        self.0.files.iter().map(|file| file.metadata().ok().map(version)).collect()
+        self.0.profile_files.iter().map(|file| file.metadata().ok().map(version)).collect()
     }
 
     /// The usable credentials, and whether it is time to look for newer ones.
-    fn known(&self, versions: &Versions) -> (Option<Credentials>, bool) {
+    fn cached_credentials(
+        &self,
+        file_versions: &ProfileFileVersions,
+    ) -> (Option<Credentials>, bool) {
         let state = self.state();
-        (state.usable(versions), state.is_due())
+        (state.usable_credentials(file_versions), state.is_reload_due())
     }
 
-    async fn current(&self) -> provider::Result {
-        let _loading = match self.known(&self.versions()) {
+    async fn current_credentials(&self) -> provider::Result {
+        let _loading = match self.cached_credentials(&self.file_versions()) {
             (Some(credentials), false) => return Ok(credentials),
             // Only one request waits for new credentials. The other requests continue with the
             // previous credentials.
-            (Some(credentials), true) => match self.0.loading.try_lock() {
-                Ok(loading) => loading,
+            (Some(credentials), true) => match self.0.load_lock.try_lock() {
+                Ok(load_lock) => load_lock,
                 Err(_) => return Ok(credentials),
             },
-            (None, _) => self.0.loading.lock().await,
+            (None, _) => self.0.load_lock.lock().await,
         };
-        let versions = self.versions();
-        if let (Some(credentials), false) = self.known(&versions) {
+        let file_versions = self.file_versions();
+        if let (Some(credentials), false) = self.cached_credentials(&file_versions) {
             return Ok(credentials);
         }
-        if let Some(outcome) = self.state().just_loaded(&versions) {
+        if let Some(outcome) = self.state().recent_load_result(&file_versions) {
             return outcome;
         }
         let loaded = tokio::time::timeout(CREDENTIALS_LOAD_TIMEOUT, self.load()).await;
         let loaded =
             loaded.unwrap_or(Err(CredentialsError::provider_timed_out(CREDENTIALS_LOAD_TIMEOUT)));
         let mut state = self.state();
-        (state.versions, state.loaded) = (versions, Some(Instant::now()));
-        (state.is_refused, state.failure) = (false, None);
-        let credentials = match (loaded, state.usable(&state.versions)) {
+        (state.file_versions, state.loaded) = (file_versions, Some(Instant::now()));
+        (state.was_refused_since_load, state.load_error) = (false, None);
+        let credentials = match (loaded, state.usable_credentials(&state.file_versions)) {
             (Ok(credentials), _) => credentials,
             // Keeps the previous credentials: the load may have failed only because a tool is
             // writing the profile file right now.
             (Err(error), Some(last)) => {
-                if last.access_key_id() != ANONYMOUS {
+                if last.access_key_id() != ANONYMOUS_ACCESS_KEY {
                     let error = DisplayErrorContext(&error);
                     tracing::warn!(%error, "no new credentials; the last ones stay in use");
                 }
                 return Ok(last);
             }
-            (Err(error), None) if self.0.may_be_anonymous && has_none(&error) => {
-                Credentials::new(ANONYMOUS, ANONYMOUS, None, None, "anonymous")
+            (Err(error), None) if self.0.may_be_anonymous && is_unconfigured(&error) => {
+                Credentials::new(
+                    ANONYMOUS_ACCESS_KEY,
+                    ANONYMOUS_ACCESS_KEY,
+                    None,
+                    None,
+                    "anonymous",
+                )
             }
             (Err(error), None) => {
                 let causes = std::iter::successors(error.source(), |e| (*e).source());
                 let causes: Vec<String> = causes.map(|cause| cause.to_string()).collect();
-                state.failure = Some(causes.join(": "));
+                state.load_error = Some(causes.join(": "));
                 return Err(error);
             }
         };
@@ -196,7 +214,7 @@ impl RenewingProvider {
 
 /// When to renew credentials that were loaded `now` and expire at `end`.
 fn renew_at(now: SystemTime, end: SystemTime) -> SystemTime {
-    end - (end.duration_since(now).unwrap_or_default() / 2).min(RENEW_BEFORE)
+    end - (end.duration_since(now).unwrap_or_default() / 2).min(RENEW_BEFORE_EXPIRY_MAX)
 }
 
 impl ProvideCredentials for RenewingProvider {
@@ -204,7 +222,7 @@ impl ProvideCredentials for RenewingProvider {
     where
         Self: 'a,
     {
-        future::ProvideCredentials::new(self.current())
+        future::ProvideCredentials::new(self.current_credentials())
     }
 }
 
@@ -220,7 +238,8 @@ impl Intercept for RenewingProvider {
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
         let headers = context.request_mut().headers_mut();
-        if headers.get("authorization").is_some_and(|signed| signed.contains(ANONYMOUS)) {
+        if headers.get("authorization").is_some_and(|signed| signed.contains(ANONYMOUS_ACCESS_KEY))
+        {
             headers.remove("authorization");
         }
         Ok(())
@@ -245,8 +264,9 @@ impl Intercept for RenewingProvider {
                         .get("x-minio-error-code")
                         .is_none_or(|c| c == "AccessDenied");
             let mut state = self.state();
-            let is_young = state.loaded.is_some_and(|at| at.elapsed() < LOAD_AFTER_DENIAL);
-            state.is_refused |= !(is_denial && is_young);
+            let is_young =
+                state.loaded.is_some_and(|at| at.elapsed() < RELOAD_INTERVAL_AFTER_DENIAL);
+            state.was_refused_since_load |= !(is_denial && is_young);
         }
         Ok(())
     }
@@ -254,7 +274,7 @@ impl Intercept for RenewingProvider {
 
 /// Whether the error means that no source of credentials is configured. A refusal by the instance
 /// metadata service counts too, because a sandbox may have such a service.
-fn has_none(error: &CredentialsError) -> bool {
+fn is_unconfigured(error: &CredentialsError) -> bool {
     let mut causes = std::iter::successors(error.source(), |e| (*e).source());
     matches!(error, CredentialsError::CredentialsNotLoaded(_))
         || causes.any(|cause| cause.is::<aws_config::imds::client::error::ImdsError>())

@@ -27,28 +27,32 @@ const REPLY_BYTES_MAX: usize = 4 << 20;
 /// An SDK interceptor that renames the root element of an XML reply to the name that the SDK
 /// expects, if the element has one of the known aliases.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RootName {
-    wanted: &'static str,
+pub(super) struct XmlRootRenamer {
+    expected_name: &'static str,
     aliases: &'static [&'static str],
 }
 
-pub(super) const CREATE: RootName = RootName {
-    wanted: "InitiateMultipartUploadResult",
+pub(super) const CREATE: XmlRootRenamer = XmlRootRenamer {
+    expected_name: "InitiateMultipartUploadResult",
     aliases: &["InitiateMultipartUpload", "InitiateMultipartUploadResponse"],
 };
-pub(super) const COMPLETE: RootName = RootName {
-    wanted: "CompleteMultipartUploadResult",
+pub(super) const COMPLETE: XmlRootRenamer = XmlRootRenamer {
+    expected_name: "CompleteMultipartUploadResult",
     aliases: &["CompleteMultipartUpload", "CompleteMultipartUploadResponse"],
 };
-pub(super) const LIST_PARTS: RootName =
-    RootName { wanted: "ListPartsResult", aliases: &["ListParts", "ListPartsResponse"] };
+pub(super) const LIST_PARTS: XmlRootRenamer = XmlRootRenamer {
+    expected_name: "ListPartsResult",
+    aliases: &["ListParts", "ListPartsResponse"],
+};
 /// `TAGGING` and `ACL` rename nothing, and only limit the reply's length: a server that doesn't
 /// know these requests may return the whole object.
-pub(super) const TAGGING: RootName = RootName { wanted: "Tagging", aliases: &[] };
-pub(super) const ACL: RootName = RootName { wanted: "AccessControlPolicy", aliases: &[] };
+pub(super) const TAGGING: XmlRootRenamer =
+    XmlRootRenamer { expected_name: "Tagging", aliases: &[] };
+pub(super) const ACL: XmlRootRenamer =
+    XmlRootRenamer { expected_name: "AccessControlPolicy", aliases: &[] };
 
 #[dyn_dispatch_hint]
-impl Intercept for RootName {
+impl Intercept for XmlRootRenamer {
     fn name(&self) -> &'static str {
         "ebb-root-name"
     }
@@ -61,20 +65,25 @@ impl Intercept for RootName {
     ) -> Result<(), BoxError> {
         let body = context.response_mut().body_mut();
         let inner = std::mem::replace(body, SdkBody::taken());
-        let renamed = Renamed { inner, gathered: BytesMut::new(), root: *self, done: false };
+        let renamed = RootRenamingBody {
+            inner,
+            buffered_bytes: BytesMut::new(),
+            root: *self,
+            is_finished: false,
+        };
         *body = SdkBody::from_body_1_x(renamed);
         Ok(())
     }
 }
 
-struct Renamed {
+struct RootRenamingBody {
     inner: SdkBody,
-    gathered: BytesMut,
-    root: RootName,
-    done: bool,
+    buffered_bytes: BytesMut,
+    root: XmlRootRenamer,
+    is_finished: bool,
 }
 
-impl Body for Renamed {
+impl Body for RootRenamingBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -82,20 +91,20 @@ impl Body for Renamed {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        while !self.done {
+        while !self.is_finished {
             match ready!(Body::poll_frame(Pin::new(&mut self.inner), cx)) {
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
-                        self.gathered.extend_from_slice(&data);
+                        self.buffered_bytes.extend_from_slice(&data);
                     }
-                    if self.gathered.len() > REPLY_BYTES_MAX {
+                    if self.buffered_bytes.len() > REPLY_BYTES_MAX {
                         return Poll::Ready(Some(Err("the reply is too long".into())));
                     }
                 }
                 Some(Err(e)) => return Poll::Ready(Some(Err(e))),
                 None => {
-                    self.done = true;
-                    let reply = self.gathered.split().freeze();
+                    self.is_finished = true;
+                    let reply = self.buffered_bytes.split().freeze();
                     return Poll::Ready(Some(Ok(Frame::data(self.root.rename(reply)))));
                 }
             }
@@ -104,7 +113,7 @@ impl Body for Renamed {
     }
 }
 
-impl RootName {
+impl XmlRootRenamer {
     fn rename(&self, reply: Bytes) -> Bytes {
         let Ok(text) = std::str::from_utf8(&reply) else { return reply };
         // The root's name follows the first `<` that does not begin `<?` or `<!`.
@@ -116,8 +125,8 @@ impl RootName {
         if !self.aliases.contains(&name) {
             return reply;
         }
-        let opened = text.replacen(&format!("<{name}"), &format!("<{}", self.wanted), 1);
-        opened.replace(&format!("</{name}>"), &format!("</{}>", self.wanted)).into()
+        let opened = text.replacen(&format!("<{name}"), &format!("<{}", self.expected_name), 1);
+        opened.replace(&format!("</{name}>"), &format!("</{}>", self.expected_name)).into()
     }
 }
 

@@ -12,7 +12,7 @@ use aws_smithy_runtime_api::client::orchestrator::HttpRequest;
 
 use super::{Bucket, foreign_xml, percent_encode};
 use crate::{
-    config::ARCHIVES,
+    config::ARCHIVE_STORAGE_CLASSES,
     error::{ErrorKind, S3Error},
     operation::Operation,
     types::{Metadata, PROBE_PREFIX},
@@ -20,9 +20,9 @@ use crate::{
 
 const CONTENT_ENCODING: &str = "content-encoding";
 const TAGGING: &str = "x-amz-tagging";
-const CLASS: &str = ":x-amz-storage-class";
-const SSE: &str = ":x-amz-server-side-encryption";
-const SSE_KEY: &str = ":x-amz-server-side-encryption-aws-kms-key-id";
+const STORAGE_CLASS_HEADER: &str = ":x-amz-storage-class";
+const SSE_HEADER: &str = ":x-amz-server-side-encryption";
+const SSE_KMS_KEY_HEADER: &str = ":x-amz-server-side-encryption-aws-kms-key-id";
 
 /// Collects the headers of a HEAD's reply that a replacement of the object should keep, other than
 /// user metadata.
@@ -38,7 +38,7 @@ pub(super) fn of_head(reply: &HeadObjectOutput) -> Metadata {
         ("content-language", reply.content_language()),
         ("expires", reply.expires_string()),
         ("x-amz-website-redirect-location", reply.website_redirect_location()),
-        ("x-amz-storage-class", class.filter(|class| !ARCHIVES.contains(class))),
+        ("x-amz-storage-class", class.filter(|class| !ARCHIVE_STORAGE_CLASSES.contains(class))),
         ("x-amz-server-side-encryption", encryption),
         ("x-amz-server-side-encryption-aws-kms-key-id", reply.ssekms_key_id()),
         ("x-amz-server-side-encryption-bucket-key-enabled", bucket_key),
@@ -92,9 +92,10 @@ impl Bucket {
         metadata: &Metadata,
     ) -> Option<Metadata> {
         let refused = matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid);
-        let keeps_key = metadata.contains_key(SSE_KEY) && self.config().sse.is_none();
-        let may_go =
-            |name: &str| name.starts_with(":x-amz-") && !(keeps_key && name.starts_with(SSE));
+        let keeps_key = metadata.contains_key(SSE_KMS_KEY_HEADER) && self.config().sse.is_none();
+        let may_go = |name: &str| {
+            name.starts_with(":x-amz-") && !(keeps_key && name.starts_with(SSE_HEADER))
+        };
         let (dropped, kept): (Metadata, Metadata) =
             metadata.clone().into_iter().partition(|(name, _)| may_go(name));
         (refused && !dropped.is_empty()).then(|| {
@@ -107,11 +108,11 @@ impl Bucket {
     /// Whether the credentials lack the right to read an object's tags.
     pub(crate) async fn are_tags_denied(&self, key: &str) -> Result<bool, S3Error> {
         let full = self.full_key(Operation::Get, key)?;
-        let tags = self.read(Operation::Get, key, || self.tags_of(&full)).await;
+        let tags = self.read(Operation::Get, key, || self.get_tags(&full)).await;
         Ok(tags.is_err_and(|e| e.kind == ErrorKind::Denied))
     }
 
-    async fn tags_of(
+    async fn get_tags(
         &self,
         full_key: &str,
     ) -> Result<GetObjectTaggingOutput, SdkError<GetObjectTaggingError>> {
@@ -123,18 +124,26 @@ impl Bucket {
     /// replaces another keeps the old object's storage class and KMS key. This step follows
     /// `without_privileged_headers`, so that a refusal never leads to an object without the
     /// configured encryption.
-    pub(super) fn as_configured(&self, key: &str, metadata: &Metadata) -> Metadata {
+    pub(super) fn with_configured_encryption_and_class(
+        &self,
+        key: &str,
+        metadata: &Metadata,
+    ) -> Metadata {
         let (config, mut metadata) = (self.config(), metadata.clone());
-        if let Some(sse) = config.sse.as_ref().filter(|_| !metadata.contains_key(SSE_KEY)) {
-            metadata.insert(SSE.to_owned(), sse.clone());
-            metadata.extend(config.sse_kms_key_id.clone().map(|id| (SSE_KEY.to_owned(), id)));
+        if let Some(sse) =
+            config.sse.as_ref().filter(|_| !metadata.contains_key(SSE_KMS_KEY_HEADER))
+        {
+            metadata.insert(SSE_HEADER.to_owned(), sse.clone());
+            metadata.extend(
+                config.sse_kms_key_id.clone().map(|id| (SSE_KMS_KEY_HEADER.to_owned(), id)),
+            );
         }
         // Ebbtide's internal objects keep the default storage class: they are small or short-lived,
         // and other classes bill a minimum size and time. Only the objects of the start-up probe
         // get the configured class, to test that the server knows that class.
         let is_file = !key.starts_with(".ebb/") || key.starts_with(PROBE_PREFIX);
         if let Some(class) = config.storage_class.as_ref().filter(|_| is_file) {
-            metadata.entry(CLASS.to_owned()).or_insert_with(|| class.clone());
+            metadata.entry(STORAGE_CLASS_HEADER.to_owned()).or_insert_with(|| class.clone());
         }
         metadata
     }
@@ -146,7 +155,7 @@ impl Bucket {
     pub async fn tags_and_grants(&self, key: &str) -> Result<Metadata, S3Error> {
         let op = Operation::Get;
         let full = self.full_key(op, key)?;
-        let tags = self.read(op, key, || self.tags_of(&full));
+        let tags = self.read(op, key, || self.get_tags(&full));
         let grants = self.read(op, key, || {
             let request = self.client().get_object_acl().bucket(self.name()).key(&full);
             request.customize().interceptor(foreign_xml::ACL).send()

@@ -19,72 +19,85 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use crate::error::S3Error;
 
 /// Limits the upload bytes in flight to what the network link to S3 carries in this many seconds.
-const WINDOW_S: f64 = 40.0;
+const IN_FLIGHT_TRANSFER_SECONDS_MAX: f64 = 40.0;
 /// The upload speed that is assumed before the first measurement, in bytes per second. At this
-/// speed one part may be in flight. The estimate never falls below [`SPEED_MIN`].
-const SPEED_INITIAL: f64 = 420_000.0;
-const SPEED_MIN: f64 = 50_000.0;
+/// speed one part may be in flight. The estimate never falls below [`BYTES_PER_S_MIN`].
+const INITIAL_BYTES_PER_S: f64 = 420_000.0;
+const BYTES_PER_S_MIN: f64 = 50_000.0;
 /// An upload's timeout is extended by this multiple of the time that the bytes in flight should
 /// need at the estimated speed.
-const SLACK: f64 = 4.0;
+const TIMEOUT_PER_EXPECTED_TIME: f64 = 4.0;
 /// Uploads in flight count as making progress for this multiple of the time that they should need
 /// at the estimated speed.
-const SENDING_SLACK: f64 = 1.5;
+const PROGRESS_PER_EXPECTED_TIME: f64 = 1.5;
 /// Uploads of fewer bytes than this start at once, however many bytes are in flight.
-const TINY_BYTES: u64 = 64 << 10;
+const LIMITED_UPLOAD_BYTES_MIN: u64 = 64 << 10;
 /// Maximum number of small PUTs that may exceed the limit of upload bytes in flight. With more of
-/// them, a part's share of the bandwidth would fall so low that the part times out ([`SLACK`]).
-const BYPASS_MAX: usize = 3;
+/// them, a part's share of the bandwidth would fall so low that the part times out
+/// ([`TIMEOUT_PER_EXPECTED_TIME`]).
+const SMALL_PUTS_OVER_LIMIT_MAX: usize = 3;
 /// Minimum size in bytes of an upload that updates the speed estimate, unless the upload takes at
-/// least [`MEASURES_TIME`]. A smaller, quicker upload would measure the latency instead.
-const MEASURES_BYTES: u64 = 1 << 20;
-const MEASURES_TIME: Duration = Duration::from_secs(2);
+/// least [`SPEED_SAMPLE_DURATION_MIN`]. A smaller, quicker upload would measure the latency
+/// instead.
+const SPEED_SAMPLE_BYTES_MIN: u64 = 1 << 20;
+const SPEED_SAMPLE_DURATION_MIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
-pub(super) struct Link {
-    state: Mutex<LinkState>,
+pub(super) struct UploadLimiter {
+    state: Mutex<UploadLimiterState>,
     /// Keeps uploads in order while they wait for the bytes in flight to fall below the limit.
     queue: tokio::sync::Mutex<()>,
-    freed: Notify,
-    bypass: Semaphore,
-    steps: StepCounter,
+    bytes_freed: Notify,
+    over_limit_permits: Semaphore,
+    steps: ProgressCounter,
 }
 
-impl Default for Link {
+impl Default for UploadLimiter {
     fn default() -> Self {
-        let (state, queue, freed, steps) = Default::default();
-        Self { state, queue, freed, bypass: Semaphore::new(BYPASS_MAX), steps }
+        let (state, queue, bytes_freed, steps) = Default::default();
+        Self {
+            state,
+            queue,
+            bytes_freed,
+            over_limit_permits: Semaphore::new(SMALL_PUTS_OVER_LIMIT_MAX),
+            steps,
+        }
     }
 }
 
 #[derive(Debug)]
-struct LinkState {
+struct UploadLimiterState {
     in_flight_bytes: u64,
     bytes_per_s: f64,
     /// When the last large upload began.
-    admitted: Instant,
+    last_admitted_at: Instant,
 }
 
-impl Default for LinkState {
+impl Default for UploadLimiterState {
     fn default() -> Self {
-        Self { in_flight_bytes: 0, bytes_per_s: SPEED_INITIAL, admitted: Instant::now() }
+        Self {
+            in_flight_bytes: 0,
+            bytes_per_s: INITIAL_BYTES_PER_S,
+            last_admitted_at: Instant::now(),
+        }
     }
 }
 
-impl LinkState {
+impl UploadLimiterState {
     /// Whether the bytes in flight are probably still on their way, at the estimated speed.
     fn is_sending(&self, now: Instant) -> bool {
         let expected_s = self.in_flight_bytes as f64 / self.bytes_per_s;
-        now.saturating_duration_since(self.admitted).as_secs_f64() < SENDING_SLACK * expected_s
+        now.saturating_duration_since(self.last_admitted_at).as_secs_f64()
+            < PROGRESS_PER_EXPECTED_TIME * expected_s
     }
 }
 
 /// A counter that grows while uploads make progress. Bytes sent after a failed upload don't count,
 /// because S3 may refuse them again.
 #[derive(Clone, Debug, Default)]
-pub(super) struct StepCounter(Arc<(AtomicU64, AtomicBool)>);
+pub(super) struct ProgressCounter(Arc<(AtomicU64, AtomicBool)>);
 
-impl StepCounter {
+impl ProgressCounter {
     pub(super) fn step(&self) {
         let (steps, failed) = &*self.0;
         steps.fetch_add(u64::from(!failed.load(Ordering::Relaxed)), Ordering::Relaxed);
@@ -92,23 +105,23 @@ impl StepCounter {
 }
 
 /// One upload's share of the limit on bytes in flight. Dropping the reservation frees the share.
-pub(super) struct Reservation<'a> {
-    link: &'a Link,
+pub(super) struct UploadReservation<'a> {
+    link: &'a UploadLimiter,
     bytes: u64,
     /// The bytes in flight when the upload began, including its own.
-    in_flight_at_start: u64,
-    begun: Instant,
+    in_flight_bytes_at_start: u64,
+    started_at: Instant,
     /// The permit of a small PUT that may exceed the limit on bytes in flight. Such a PUT reserves
     /// no bytes.
-    bypass: Option<SemaphorePermit<'a>>,
+    over_limit_permits: Option<SemaphorePermit<'a>>,
 }
 
-impl Link {
-    fn state(&self) -> MutexGuard<'_, LinkState> {
+impl UploadLimiter {
+    fn state(&self) -> MutexGuard<'_, UploadLimiterState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn step_counter(&self) -> StepCounter {
+    pub(super) fn progress_counter(&self) -> ProgressCounter {
         self.steps.clone()
     }
 
@@ -124,55 +137,70 @@ impl Link {
 
     /// Waits until an upload of `bytes` fits within the limit on bytes in flight, and reserves
     /// those bytes.
-    pub(super) async fn admit(&self, bytes: u64) -> Reservation<'_> {
-        let _first = if bytes < TINY_BYTES { None } else { Some(self.queue.lock().await) };
+    pub(super) async fn admit(&self, bytes: u64) -> UploadReservation<'_> {
+        let _first =
+            if bytes < LIMITED_UPLOAD_BYTES_MIN { None } else { Some(self.queue.lock().await) };
         loop {
             if let Some(share) = self.try_admit(bytes) {
                 return share;
             }
-            self.freed.notified().await;
+            self.bytes_freed.notified().await;
         }
     }
 
     /// Waits until a small PUT fits within the limit on bytes in flight, or gets one of the permits
     /// to exceed that limit.
-    pub(super) async fn admit_small(&self, bytes: u64) -> Reservation<'_> {
+    pub(super) async fn admit_small_put(&self, bytes: u64) -> UploadReservation<'_> {
         tokio::select! {
             biased;
             share = self.admit(bytes) => share,
-            Ok(permit) = self.bypass.acquire() => {
-                let in_flight_at_start = self.state().in_flight_bytes + bytes;
-                let (begun, bypass) = (Instant::now(), Some(permit));
-                Reservation { link: self, bytes: 0, in_flight_at_start, begun, bypass }
+            Ok(permit) = self.over_limit_permits.acquire() => {
+                let in_flight_bytes_at_start = self.state().in_flight_bytes + bytes;
+                let (started_at, over_limit_permits) = (Instant::now(), Some(permit));
+                UploadReservation {
+                    link: self,
+                    bytes: 0,
+                    in_flight_bytes_at_start,
+                    started_at,
+                    over_limit_permits,
+                }
             }
         }
     }
 
-    fn try_admit(&self, bytes: u64) -> Option<Reservation<'_>> {
+    fn try_admit(&self, bytes: u64) -> Option<UploadReservation<'_>> {
         let mut state = self.state();
-        let in_flight_at_start = state.in_flight_bytes + bytes;
+        let in_flight_bytes_at_start = state.in_flight_bytes + bytes;
         // An upload is also admitted when almost nothing else is in flight. Otherwise an upload
         // that is larger than the limit would never start.
-        let fits = bytes < TINY_BYTES
-            || state.in_flight_bytes < MEASURES_BYTES
-            || in_flight_at_start as f64 <= state.bytes_per_s * WINDOW_S;
+        let fits = bytes < LIMITED_UPLOAD_BYTES_MIN
+            || state.in_flight_bytes < SPEED_SAMPLE_BYTES_MIN
+            || in_flight_bytes_at_start as f64
+                <= state.bytes_per_s * IN_FLIGHT_TRANSFER_SECONDS_MAX;
         fits.then(|| {
-            let begun = Instant::now();
-            state.in_flight_bytes = in_flight_at_start;
-            if bytes >= TINY_BYTES {
-                state.admitted = begun;
+            let started_at = Instant::now();
+            state.in_flight_bytes = in_flight_bytes_at_start;
+            if bytes >= LIMITED_UPLOAD_BYTES_MIN {
+                state.last_admitted_at = started_at;
             }
-            Reservation { link: self, bytes, in_flight_at_start, begun, bypass: None }
+            UploadReservation {
+                link: self,
+                bytes,
+                in_flight_bytes_at_start,
+                started_at,
+                over_limit_permits: None,
+            }
         })
     }
 }
 
-impl Reservation<'_> {
+impl UploadReservation<'_> {
     /// Returns the time to add to this upload's request timeout, for the bytes that share the
     /// network with it.
-    pub(super) fn allowance(&self) -> Duration {
+    pub(super) fn extra_timeout(&self) -> Duration {
         Duration::from_secs_f64(
-            SLACK * self.in_flight_at_start as f64 / self.link.state().bytes_per_s,
+            TIMEOUT_PER_EXPECTED_TIME * self.in_flight_bytes_at_start as f64
+                / self.link.state().bytes_per_s,
         )
     }
 
@@ -180,35 +208,39 @@ impl Reservation<'_> {
     pub(super) fn end(self, error: Option<&S3Error>) {
         self.link.steps.0.1.store(error.is_some(), Ordering::Relaxed);
         self.link.steps.step();
-        if self.bypass.is_none() {
-            self.measure(self.begun.elapsed(), error.is_none());
+        if self.over_limit_permits.is_none() {
+            self.update_speed_estimate(self.started_at.elapsed(), error.is_none());
         }
     }
 
-    fn measure(&self, took: Duration, arrived: bool) {
+    fn update_speed_estimate(&self, took: Duration, arrived: bool) {
         let mut state = self.link.state();
-        let is_slow = took >= MEASURES_TIME;
-        let speed = if arrived && (is_slow || self.bytes >= MEASURES_BYTES) {
+        let is_slow = took >= SPEED_SAMPLE_DURATION_MIN;
+        let speed = if arrived && (is_slow || self.bytes >= SPEED_SAMPLE_BYTES_MIN) {
             // Counts the bytes that were in flight both at the start and at the end of this upload,
             // because they shared the bandwidth all that time.
-            self.in_flight_at_start.min(state.in_flight_bytes) as f64
+            self.in_flight_bytes_at_start.min(state.in_flight_bytes) as f64
                 / took.as_secs_f64().max(0.001)
         } else if is_slow {
-            state.bytes_per_s.min(SPEED_INITIAL)
+            state.bytes_per_s.min(INITIAL_BYTES_PER_S)
         } else {
             return;
         };
         // A tiny upload can't lower the estimate below the initial speed. If it was slow, S3 may
         // just have paused.
-        let least = if self.bytes < TINY_BYTES { SPEED_INITIAL } else { SPEED_MIN };
+        let least = if self.bytes < LIMITED_UPLOAD_BYTES_MIN {
+            INITIAL_BYTES_PER_S
+        } else {
+            BYTES_PER_S_MIN
+        };
         state.bytes_per_s = speed.max(least.min(state.bytes_per_s));
     }
 }
 
-impl Drop for Reservation<'_> {
+impl Drop for UploadReservation<'_> {
     fn drop(&mut self) {
         self.link.state().in_flight_bytes -= self.bytes;
-        self.link.freed.notify_one();
+        self.link.bytes_freed.notify_one();
     }
 }
 
@@ -219,45 +251,48 @@ mod tests {
     const PART: u64 = 16 << 20;
 
     /// Sends rounds of parts over a link. Returns how many parts the last round had.
-    fn parts_in_flight(link: &Link, bytes_per_s: u64) -> usize {
+    fn parts_in_flight(link: &UploadLimiter, bytes_per_s: u64) -> usize {
         let mut parts = 0;
         for _ in 0..6 {
             let round: Vec<_> = std::iter::from_fn(|| link.try_admit(PART)).take(8).collect();
             parts = round.len();
             let took = Duration::from_secs_f64((parts as u64 * PART) as f64 / bytes_per_s as f64);
-            assert!(took < Duration::from_secs(60) + round[0].allowance(), "{took:?} times out");
-            round.into_iter().for_each(|share| share.measure(took, true));
+            assert!(
+                took < Duration::from_secs(60) + round[0].extra_timeout(),
+                "{took:?} times out"
+            );
+            round.into_iter().for_each(|share| share.update_speed_estimate(took, true));
         }
         parts
     }
 
     #[test]
     fn an_upload_is_progress_only_while_the_link_may_need_the_time() {
-        let link = Link::default();
+        let link = UploadLimiter::default();
         assert_eq!((link.steps(), link.steps()), (0, 0), "nothing is in flight");
         let share = link.try_admit(PART).expect("the window is empty");
         assert!(link.steps() < link.steps());
-        assert!(!link.state().is_sending(share.begun + Duration::from_secs(61)));
+        assert!(!link.state().is_sending(share.started_at + Duration::from_secs(61)));
     }
 
     #[test]
     fn a_few_small_puts_pass_a_full_window_and_its_queue() {
         use futures::FutureExt;
-        let link = Link::default();
+        let link = UploadLimiter::default();
         let part = link.try_admit(PART).expect("the window is empty");
         let mut queued = Box::pin(link.admit(PART));
         assert!(queued.as_mut().now_or_never().is_none());
-        let small = || link.admit_small(1 << 20).now_or_never();
+        let small = || link.admit_small_put(1 << 20).now_or_never();
         let passed: Vec<_> = std::iter::from_fn(small).take(100).collect();
-        assert_eq!(passed.len(), BYPASS_MAX);
+        assert_eq!(passed.len(), SMALL_PUTS_OVER_LIMIT_MAX);
         drop(part);
         assert!(queued.now_or_never().is_some(), "small PUTs keep a part out of the window");
     }
 
     #[test]
     fn the_window_follows_the_link_and_no_part_times_out() {
-        assert_eq!(parts_in_flight(&Link::default(), 100_000), 1);
-        assert!(parts_in_flight(&Link::default(), 1_000_000) <= 2);
-        assert_eq!(parts_in_flight(&Link::default(), 100_000_000), 8);
+        assert_eq!(parts_in_flight(&UploadLimiter::default(), 100_000), 1);
+        assert!(parts_in_flight(&UploadLimiter::default(), 1_000_000) <= 2);
+        assert_eq!(parts_in_flight(&UploadLimiter::default(), 100_000_000), 8);
     }
 }

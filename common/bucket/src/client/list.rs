@@ -20,7 +20,7 @@ use crate::{
 
 /// Maximum number of pages that one listing call requests. Beyond it, the call fails because the
 /// server's listing seems endless.
-pub(super) const PAGES_MAX: usize = 10_000;
+pub(super) const LIST_PAGES_MAX: usize = 10_000;
 
 impl Bucket {
     /// Lists one page of keys in byte order. The page is empty only if the listing has no more
@@ -30,7 +30,7 @@ impl Bucket {
         let fail =
             |text| S3Error::new(ErrorKind::Integrity, Operation::List, &request.prefix, text);
         let mut request = request.clone();
-        for _ in 0..PAGES_MAX {
+        for _ in 0..LIST_PAGES_MAX {
             let page = self.list_once(&request).await?;
             if !is_in_order(&page) {
                 return Err(fail("the server doesn't list keys in order"));
@@ -80,7 +80,7 @@ impl Bucket {
                 return fail("a listed object lacks key, size or etag");
             };
             page.objects.push(ListedObject {
-                key: self.relative(op, decode(key, encoded))?,
+                key: self.strip_bucket_prefix(op, decode(key, encoded))?,
                 size,
                 etag: Etag::new(etag),
                 last_modified: system_time(object.last_modified()),
@@ -88,7 +88,7 @@ impl Bucket {
         }
         for prefix in reply.common_prefixes() {
             if let Some(prefix) = prefix.prefix() {
-                page.prefixes.push(self.relative(op, decode(prefix, encoded))?);
+                page.prefixes.push(self.strip_bucket_prefix(op, decode(prefix, encoded))?);
             }
         }
         if reply.is_truncated() == Some(true) {
@@ -103,7 +103,7 @@ impl Bucket {
 
 /// Whether a server may list `earlier` before `later`. SeaweedFS sorts by the names between the
 /// slashes, so it lists `a/b` before `a.txt`.
-fn precedes(earlier: &str, later: &str) -> bool {
+fn may_be_listed_before(earlier: &str, later: &str) -> bool {
     earlier < later || earlier.split('/').lt(later.split('/'))
 }
 
@@ -111,7 +111,7 @@ fn precedes(earlier: &str, later: &str) -> bool {
 /// list a marker anywhere among its files.
 fn is_in_order(page: &ListPage) -> bool {
     let keys = page.objects.iter().map(|object| object.key.as_str());
-    keys.filter(|key| !key.ends_with('/')).is_sorted_by(|a, b| a == b || precedes(a, b))
+    keys.filter(|key| !key.ends_with('/')).is_sorted_by(|a, b| a == b || may_be_listed_before(a, b))
 }
 
 /// Whether the page has an entry after `start_after`. Some servers repeat the common prefix that
@@ -123,7 +123,8 @@ fn has_entry_after(page: &ListPage, start_after: Option<&str>) -> bool {
     };
     let contains_start = |prefix: &String| start != prefix && start.starts_with(prefix);
     let mut entries = page.objects.iter().map(|object| &object.key).chain(&page.prefixes);
-    entries.any(|entry| precedes(start, entry)) || page.prefixes.iter().any(contains_start)
+    entries.any(|entry| may_be_listed_before(start, entry))
+        || page.prefixes.iter().any(contains_start)
 }
 
 #[cfg(test)]

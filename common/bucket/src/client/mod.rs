@@ -73,7 +73,7 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The S3 client for one bucket and a key prefix in that bucket. Clones are cheap.
 #[derive(Clone)]
 pub struct Bucket {
-    inner: Arc<Inner>,
+    inner: Arc<BucketState>,
     /// The earlier time with which this handle signs a PUT, a COPY or a DELETE, so that the request
     /// expires sooner ([`Bucket::until`]). `None`: the current time.
     signed_at: Option<SystemTime>,
@@ -81,11 +81,11 @@ pub struct Bucket {
     /// errors ([`Bucket::probing`]).
     is_probing: bool,
     /// The form of `If-Match` (quoted or bare) that this handle tests, in place of the form in
-    /// [`Shared`].
-    tried_form: Option<EtagForm>,
+    /// [`ServerState`].
+    probed_etag_form: Option<EtagForm>,
 }
 
-struct Inner {
+struct BucketState {
     client: Client,
     config: BucketConfig,
     prefix: String,
@@ -93,8 +93,8 @@ struct Inner {
     /// Limits large requests to three quarters of all permits. A large PUT, and each change of a
     /// multipart upload, takes one of these permits before a normal permit.
     large_permits: Semaphore,
-    sums: sums::SumsCache,
-    shared: Arc<Shared>,
+    sums: sums::ChecksumCache,
+    shared: Arc<ServerState>,
     /// A second handle with its own permits, for reads by callers that already hold a permit of
     /// this handle and could otherwise deadlock.
     nested: Option<Bucket>,
@@ -103,17 +103,17 @@ struct Inner {
 /// What all handles of a bucket have learned about the S3 server: rate limit, speed, clock, request
 /// counts and etag form.
 #[derive(Default)]
-struct Shared {
+struct ServerState {
     throttle: throttle::Throttle,
-    link: link::Link,
+    link: link::UploadLimiter,
     clock: short_lived::ServerClock,
-    counts: counts::Counts,
+    counts: counts::RequestCounters,
     /// The form of `If-Match` (quoted or bare) that the first probe of the server found to work.
     etag_form: OnceLock<EtagForm>,
 }
 
 /// Maximum number of requests in flight for callers that already hold a request permit
-/// (`Inner::nested`).
+/// (`BucketState::nested`).
 const NESTED_REQUESTS_MAX: usize = 8;
 
 impl std::fmt::Debug for Bucket {
@@ -128,20 +128,25 @@ impl Bucket {
     /// ([`Bucket::check`]).
     #[boxed]
     pub async fn connect(config: BucketConfig) -> Self {
-        let shared = Arc::new(Shared::default());
-        let client = shared.clock.set_by(&connect::client(&config).await);
+        let shared = Arc::new(ServerState::default());
+        let client = shared.clock.attach_to(&connect::client(&config).await);
         let over = |most: usize, nested| {
-            let inner = Inner {
+            let inner = BucketState {
                 client: client.clone(),
                 config: config.clone(),
                 prefix: config.key_prefix(),
                 permits: Arc::new(Semaphore::new(most)),
                 large_permits: Semaphore::new(most - most / 4),
-                sums: sums::SumsCache::default(),
+                sums: sums::ChecksumCache::default(),
                 shared: Arc::clone(&shared),
                 nested,
             };
-            Self { inner: Arc::new(inner), signed_at: None, is_probing: false, tried_form: None }
+            Self {
+                inner: Arc::new(inner),
+                signed_at: None,
+                is_probing: false,
+                probed_etag_form: None,
+            }
         };
         over(config.concurrency.clamp(1, 4096), Some(over(NESTED_REQUESTS_MAX, None)))
     }
@@ -154,7 +159,7 @@ impl Bucket {
     /// Returns a handle for testing the server's features. It sends `If-Match` in the given form,
     /// and its failed requests don't count as errors.
     pub(crate) fn probing(&self, form: EtagForm) -> Self {
-        Self { is_probing: true, tried_form: Some(form), ..self.clone() }
+        Self { is_probing: true, probed_etag_form: Some(form), ..self.clone() }
     }
 
     /// The form of `If-Match` that a probe of this process has found.
@@ -168,7 +173,7 @@ impl Bucket {
 
     /// Formats an etag for `If-Match`, with or without quotes as this server needs it.
     fn if_match(&self, etag: &Etag) -> String {
-        match self.tried_form.or(self.etag_form()).unwrap_or(self.config().etag_form) {
+        match self.probed_etag_form.or(self.etag_form()).unwrap_or(self.config().etag_form) {
             EtagForm::Bare => etag.as_str().to_owned(),
             EtagForm::Quoted | EtagForm::Untested => etag.quoted(),
         }
@@ -239,7 +244,7 @@ impl Bucket {
     }
 
     /// Removes the prefix from a full key. A key outside the prefix is an error of the server.
-    fn relative(&self, op: Operation, full: String) -> Result<String, S3Error> {
+    fn strip_bucket_prefix(&self, op: Operation, full: String) -> Result<String, S3Error> {
         match full.strip_prefix(self.inner.prefix.as_str()) {
             Some(key) if self.inner.prefix.is_empty() => {
                 debug_assert_eq!(key.len(), full.len());
@@ -300,11 +305,11 @@ impl Bucket {
     {
         let link = &self.inner.shared.link;
         let (_large, share) = match op == Operation::Put && body.len() <= SMALL_PUT_BYTES_MAX {
-            true => (None, link.admit_small(body.len()).await),
+            true => (None, link.admit_small_put(body.len()).await),
             false => (self.large_permit().await, link.admit(body.len()).await),
         };
-        let with_body = || call(body.clone().into_stream(link.step_counter()));
-        let result = self.send(op, key, share.allowance(), with_body).await;
+        let with_body = || call(body.clone().into_stream(link.progress_counter()));
+        let result = self.send(op, key, share.extra_timeout(), with_body).await;
         if !result.as_ref().is_err_and(|e| e.kind == ErrorKind::Late) {
             share.end(result.as_ref().err());
         }
@@ -338,20 +343,23 @@ impl Bucket {
         let attempts = if op.is_mutation() { 1 } else { config.read_attempts.clamp(1, 16) };
         let (begun, mut attempt) = (Instant::now(), 1);
         loop {
-            let turn = throttle.turn().await;
-            if op == Operation::Put && self.is_late() {
+            let turn = throttle.wait_for_turn().await;
+            if op == Operation::Put && self.is_about_to_expire() {
                 return Err(S3Error::new(ErrorKind::Late, op, key, "it waited for other requests"));
             }
             let (counts, sent) = (&self.inner.shared.counts, Instant::now());
-            counts.sent(op);
+            counts.record_attempt_start(op);
             let result =
                 match tokio::time::timeout(config.timeouts.request() + longer, call()).await {
                     Ok(result) => result.map_err(|e| classify::classify(op, key, e)),
-                    Err(_) => Err(classify::silent(op, key)),
+                    Err(_) => Err(classify::no_reply_error(op, key)),
                 };
-            counts.ended(sent.elapsed(), result.as_ref().err().filter(|_| !self.is_probing));
+            counts.record_attempt_end(
+                sent.elapsed(),
+                result.as_ref().err().filter(|_| !self.is_probing),
+            );
             let throttled = result.as_ref().is_err_and(|e| e.kind == ErrorKind::Throttled);
-            throttle.answered(turn, throttled);
+            throttle.record_reply(turn, throttled);
             let error = match result {
                 Ok(value) => return Ok((value, permit)),
                 Err(error) => error,
@@ -359,7 +367,7 @@ impl Bucket {
             let waits = throttled && begun.elapsed() < config.timeouts.throttled();
             let repeats = error.is_transient() && attempt < attempts;
             if !waits && !repeats {
-                return Err(self.explained(error));
+                return Err(self.with_advice(error));
             }
             tracing::debug!(%error, attempt, "an S3 request failed, trying again");
             tokio::time::sleep(retry_pause(attempt)).await;
@@ -368,7 +376,7 @@ impl Bucket {
     }
 
     /// Adds advice to an error's message, such as the permission that a refused request needs.
-    fn explained(&self, mut error: S3Error) -> S3Error {
+    fn with_advice(&self, mut error: S3Error) -> S3Error {
         if error.kind == ErrorKind::Denied {
             let (rights, bucket, prefix) = (error.op.rights(), self.name(), &self.inner.prefix);
             let key = &error.key;

@@ -10,9 +10,9 @@ use aws_sdk_s3::types::{CompletedMultipartUpload, CompletedPart, EncodingType};
 
 use super::{
     Bucket, UploadBody, foreign_xml, headers,
-    list::PAGES_MAX,
+    list::LIST_PAGES_MAX,
     read::{decode, system_time},
-    write::{is_kms_encrypted, length, made, sdk_metadata},
+    write::{content_length, etag_of_reply, is_kms_encrypted, sdk_metadata},
 };
 use crate::{
     checksums::Checksums,
@@ -23,9 +23,9 @@ use crate::{
 
 /// The slowest speed at which S3 is expected to copy a part, in bytes per second. Determines the
 /// timeout of a part copy.
-const COPY_BYTES_PER_S: u64 = 4 << 20;
+const PART_COPY_BYTES_PER_S_MIN: u64 = 4 << 20;
 /// The time that is added to the timeout of CompleteMultipartUpload for each part.
-const COMPLETE_PER_PART: Duration = Duration::from_millis(100);
+const COMPLETE_TIMEOUT_PER_PART: Duration = Duration::from_millis(100);
 
 impl Bucket {
     #[boxed]
@@ -55,7 +55,9 @@ impl Bucket {
                 .key(&full)
                 .set_metadata(sdk_metadata(metadata))
                 .customize()
-                .mutate_request(headers::send(&self.as_configured(key, metadata)))
+                .mutate_request(headers::send(
+                    &self.with_configured_encryption_and_class(key, metadata),
+                ))
                 .interceptor(foreign_xml::CREATE)
                 .send()
         };
@@ -87,7 +89,7 @@ impl Bucket {
         let op = Operation::UploadPart;
         let full = self.full_key(op, key)?;
         let checksums = self.config().content_md5.then(|| body.checksums());
-        let (part, length) = (part_number(op, key, number)?, length(op, key, &body)?);
+        let (part, length) = (part_number(op, key, number)?, content_length(op, key, &body)?);
         let send = |stream| {
             self.client()
                 .upload_part()
@@ -104,7 +106,7 @@ impl Bucket {
         };
         let reply = self.upload(op, key, &body, send).await?;
         let crcs = checksums.map(Checksums::crcs).unwrap_or_default();
-        Ok(Part { number, etag: made(op, key, reply.e_tag())?, crcs })
+        Ok(Part { number, etag: etag_of_reply(op, key, reply.e_tag())?, crcs })
     }
 
     /// Has the server copy a part from another object. For a source of up to 5 MiB, S3 copies only
@@ -136,9 +138,9 @@ impl Bucket {
             .copy_source(self.copy_source(op, source)?)
             .set_copy_source_range(range.map(|r| format!("bytes={}-{}", r.start, r.end - 1)))
             .set_copy_source_if_match(source_etag.map(Etag::quoted));
-        let longer = Duration::from_secs(bytes / COPY_BYTES_PER_S);
+        let longer = Duration::from_secs(bytes / PART_COPY_BYTES_PER_S_MIN);
         let (reply, _) = self.send(op, key, longer, || request.clone().send()).await?;
-        let etag = made(op, key, reply.copy_part_result().and_then(|r| r.e_tag()))?;
+        let etag = etag_of_reply(op, key, reply.copy_part_result().and_then(|r| r.e_tag()))?;
         Ok(Part { number, etag, crcs: Vec::new() })
     }
 
@@ -172,11 +174,11 @@ impl Bucket {
             .set_if_match(if_match)
             .set_if_none_match(if_none_match);
         let complete = || request.clone().customize().interceptor(foreign_xml::COMPLETE).send();
-        let longer = COMPLETE_PER_PART * parts.len() as u32;
+        let longer = COMPLETE_TIMEOUT_PER_PART * parts.len() as u32;
         let (reply, _) = self.send(op, key, longer, complete).await?;
         let expected =
             Etag::of_parts(parts).filter(|_| !is_kms_encrypted(reply.server_side_encryption()));
-        self.confirmed(op, key, made(op, key, reply.e_tag())?, expected).await
+        self.confirm_etag(op, key, etag_of_reply(op, key, reply.e_tag())?, expected).await
     }
 
     /// Aborts a multipart upload. Also succeeds if the upload no longer exists.
@@ -208,7 +210,7 @@ impl Bucket {
         let full = self.full_key(op, key)?;
         let mut parts = Vec::new();
         let mut marker: Option<u32> = None;
-        for _ in 0..PAGES_MAX {
+        for _ in 0..LIST_PAGES_MAX {
             let (reply, _permit) = self
                 .read(op, key, || {
                     self.client()
@@ -249,7 +251,7 @@ impl Bucket {
         let full = format!("{}{prefix}", self.inner.prefix);
         let mut uploads = Vec::new();
         let (mut key_marker, mut id_marker): (Option<String>, Option<String>) = (None, None);
-        for _ in 0..PAGES_MAX {
+        for _ in 0..LIST_PAGES_MAX {
             let (reply, _permit) = self
                 .read(op, prefix, || {
                     self.client()
@@ -269,7 +271,7 @@ impl Bucket {
                     return Err(S3Error::new(ErrorKind::Integrity, op, prefix, text));
                 };
                 uploads.push(ListedUpload {
-                    key: self.relative(op, decode(key, encoded))?,
+                    key: self.strip_bucket_prefix(op, decode(key, encoded))?,
                     upload: UploadId::new(id),
                     initiated: upload.initiated().map(|t| system_time(Some(t))),
                 });

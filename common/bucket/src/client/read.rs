@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::{Bucket, GetBody, classify, headers, sums::SUMMED_PART_BYTES, write::is_kms_encrypted};
 use crate::{
-    checksums::{Checksums, Comparison, UNIT_BYTES},
+    checksums::{ChecksumVerifier, Checksums, UNIT_BYTES},
     error::{ErrorKind, S3Error},
     operation::Operation,
     types::{Etag, ListRequest, Metadata, ObjectInfo},
@@ -21,7 +21,7 @@ use crate::{
 
 /// Maximum number of attempts to read a range whose bytes don't match their checksums. This many
 /// succeed even if every third reply is damaged.
-const CORRUPT_ATTEMPTS: u32 = 8;
+const CORRUPT_READ_ATTEMPTS_MAX: u32 = 8;
 
 impl Bucket {
     /// Sends a GET, and returns the body as a stream. `range` is clipped to the object; `None`
@@ -101,20 +101,22 @@ impl Bucket {
             last_modified: system_time(reply.last_modified()),
             metadata: metadata(reply.metadata()),
         };
-        let compared = match Checksums::from_metadata(&info.metadata, size) {
-            Some(known) => Comparison::new(known, &info.etag, &wanted, size),
-            None if wanted == (0..size) && etag_may_be_md5(&reply) => Comparison::whole(&info.etag),
-            None => Comparison::Nothing,
+        let verifier = match Checksums::from_metadata(&info.metadata, size) {
+            Some(known) => ChecksumVerifier::new(known, &info.etag, &wanted, size),
+            None if wanted == (0..size) && etag_may_be_md5(&reply) => {
+                ChecksumVerifier::whole(&info.etag)
+            }
+            None => ChecksumVerifier::Nothing,
         };
         Ok(GetBody {
             info,
             range: wanted,
             stream: reply.body,
-            received: 0,
+            received_bytes: 0,
             key: key.to_owned(),
             idle: self.config().timeouts.idle(),
-            compared,
-            doubt: None,
+            verifier,
+            mismatch_fingerprint: None,
             _permit: permit,
         })
     }
@@ -168,23 +170,23 @@ impl Bucket {
             _ => Some(range.start..end),
         };
         let attempts = self.config().read_attempts.clamp(1, 16);
-        let (mut attempt, mut doubt) = (1, None);
+        let (mut attempt, mut mismatch_fingerprint) = (1, None);
         loop {
             let error =
                 match self.fetch_once(key, etag, size, asked.clone(), length, &mut take).await {
                     Ok((taken, None)) => return Ok(taken),
                     // Two replies had the same bytes, so S3 really holds these bytes, and the
                     // recorded checksums are from an earlier version of the object.
-                    Ok((taken, found)) if found == doubt => return Ok(taken),
+                    Ok((taken, found)) if found == mismatch_fingerprint => return Ok(taken),
                     Ok((_, found)) => {
-                        doubt = found;
+                        mismatch_fingerprint = found;
                         let text = "the bytes do not match, and differ in each reply";
                         S3Error::new(ErrorKind::Corrupt, Operation::Get, key, text)
                     }
                     Err(e) => e,
                 };
             let most = match error.kind {
-                ErrorKind::Corrupt => CORRUPT_ATTEMPTS,
+                ErrorKind::Corrupt => CORRUPT_READ_ATTEMPTS_MAX,
                 ErrorKind::Integrity | ErrorKind::Timeout => attempts,
                 // No further attempt for other errors, because `get` has already retried them.
                 _ => return Err(error),
@@ -199,7 +201,7 @@ impl Bucket {
     }
 
     /// Makes one attempt of [`Self::fetch`]. Returns how many bytes `take` got, and the bytes'
-    /// fingerprint if they don't match uncertain checksums ([`GetBody::doubt`]).
+    /// fingerprint if they don't match uncertain checksums ([`GetBody::mismatch_fingerprint`]).
     async fn fetch_once(
         &self,
         key: &str,
@@ -230,7 +232,7 @@ impl Bucket {
             take(taken as usize, &piece[..wanted as usize]);
             taken += wanted;
         }
-        Ok((taken, body.doubt()))
+        Ok((taken, body.mismatch_fingerprint()))
     }
 
     #[boxed]
@@ -239,10 +241,12 @@ impl Bucket {
         let full = self.full_key(op, key)?;
         let head = || self.client().head_object().bucket(self.name()).key(&full).send();
         let (reply, _permit) = match self.read(op, key, head).await {
-            Err(e) if e.kind == ErrorKind::Denied && self.is_unlisted(key).await => {
+            Err(e) if e.kind == ErrorKind::Denied && self.is_missing_from_listing(key).await => {
                 return Err(S3Error::new(ErrorKind::NotFound, op, key, "no listing has it"));
             }
-            Err(e) if classify::lacks_reason(&e) => return Err(self.reason_of(e).await),
+            Err(e) if classify::is_refusal_without_reason(&e) => {
+                return Err(self.explain_refused_head(e).await);
+            }
             reply => reply?,
         };
         let (Some(etag), Some(Ok(size))) =
@@ -264,14 +268,14 @@ impl Bucket {
 
     /// Whether a listing shows that a key doesn't exist. Needed because S3 may answer the HEAD of a
     /// missing key with 403, if the permission to list is limited to a prefix.
-    async fn is_unlisted(&self, key: &str) -> bool {
+    async fn is_missing_from_listing(&self, key: &str) -> bool {
         let request = ListRequest { prefix: key.into(), max_keys: Some(1), ..Default::default() };
         let page = self.list(&request).await;
         page.is_ok_and(|page| page.objects.first().is_none_or(|first| first.key != key))
     }
 
     /// Finds out why S3 refused a HEAD, whose reply has no body, by sending a GET of one byte.
-    async fn reason_of(&self, refused: S3Error) -> S3Error {
+    async fn explain_refused_head(&self, refused: S3Error) -> S3Error {
         match self.get(&refused.key, None, Some(0..1)).await {
             // Uses the GET's error, unless that is 416, which only means that the object is empty
             // and readable.
@@ -296,10 +300,10 @@ fn etag_may_be_md5(reply: &GetObjectOutput) -> bool {
     ];
     // A checksum that contains `-` is computed over the parts of a multipart object, and the SDK
     // doesn't verify it.
-    let compared = sums.iter().flatten().any(|sum| !sum.contains('-'));
+    let is_checked_by_sdk = sums.iter().flatten().any(|sum| !sum.contains('-'));
     let by_kms = is_kms_encrypted(reply.server_side_encryption());
     let by_customer = reply.sse_customer_algorithm().is_some();
-    !(compared || by_kms || by_customer)
+    !(is_checked_by_sdk || by_kms || by_customer)
 }
 
 pub(super) fn system_time(time: Option<&DateTime>) -> SystemTime {

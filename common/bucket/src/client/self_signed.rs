@@ -42,8 +42,10 @@ pub(super) fn client(
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(bundle.iter().cloned());
-    let usual = WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
-    let verifier = Arc::new(Verifier { usual: usual.build().ok()?, bundle });
+    let standard_verifier =
+        WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
+    let verifier =
+        Arc::new(SelfSignedVerifier { standard_verifier: standard_verifier.build().ok()?, bundle });
     let tls = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .ok()?
@@ -78,12 +80,12 @@ impl HttpConnector for Connector {
 }
 
 #[derive(Debug)]
-struct Verifier {
-    usual: Arc<WebPkiServerVerifier>,
+struct SelfSignedVerifier {
+    standard_verifier: Arc<WebPkiServerVerifier>,
     bundle: Vec<CertificateDer<'static>>,
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for SelfSignedVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -92,7 +94,7 @@ impl ServerCertVerifier for Verifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        match self.usual.verify_server_cert(certificate, chain, name, ocsp, now) {
+        match self.standard_verifier.verify_server_cert(certificate, chain, name, ocsp, now) {
             // Accepts a server certificate that is itself in the CA bundle. An expired certificate
             // doesn't reach this branch: rustls checks the dates first, and reports them with other
             // errors.
@@ -112,7 +114,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual.verify_tls12_signature(message, certificate, signature)
+        self.standard_verifier.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -121,10 +123,10 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.usual.verify_tls13_signature(message, certificate, signature)
+        self.standard_verifier.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.usual.supported_verify_schemes()
+        self.standard_verifier.supported_verify_schemes()
     }
 }

@@ -28,15 +28,15 @@ use aws_smithy_types::{DateTime, date_time::Format};
 use super::Bucket;
 
 /// How long S3 accepts a signature.
-const SIGNATURE_LIFE: Duration = Duration::from_secs(15 * 60);
+const SIGNATURE_VALIDITY: Duration = Duration::from_secs(15 * 60);
 /// How long S3 accepts the requests of a handle from [`Bucket::short_lived`].
 pub const SHORT_LIVED_TTL: Duration = Duration::from_secs(15);
 /// Minimum remaining validity of an upload's signature. With less, the upload isn't started,
 /// because it might expire on its way.
-const UPLOAD_TIME_MIN: Duration = Duration::from_secs(25);
+const UPLOAD_VALIDITY_LEFT_MIN: Duration = Duration::from_secs(25);
 /// An upload whose signature seems to have expired longer ago than this is sent anyway, because
-/// S3's clock may have been set back ([`Bucket::is_late`]).
-const LONG_EXPIRED: Duration = Duration::from_secs(60);
+/// S3's clock may have been set back ([`Bucket::is_about_to_expire`]).
+const EXPIRED_AGE_TO_SEND_ANYWAY: Duration = Duration::from_secs(60);
 
 /// An estimate of the S3 server's clock: the `Date` of the last reply, and when that reply was
 /// read. The estimate is never ahead of the server's clock, so a short-lived request expires early
@@ -46,7 +46,7 @@ pub(super) struct ServerClock(Arc<Mutex<Option<(SystemTime, Instant)>>>);
 
 impl ServerClock {
     /// Returns a copy of `client` whose replies set this clock.
-    pub(super) fn set_by(&self, client: &Client) -> Client {
+    pub(super) fn attach_to(&self, client: &Client) -> Client {
         Client::from_conf(client.config().to_builder().interceptor(self.clone()).build())
     }
 
@@ -79,18 +79,18 @@ impl Intercept for ServerClock {
 /// A time source that backdates the signature of one request. Only the signer sees the earlier
 /// time, because the cache of credentials needs the true time.
 #[derive(Clone, Debug)]
-struct Backdated {
+struct BackdatedTimeSource {
     to: SystemTime,
-    signing: Arc<AtomicBool>,
+    is_signing: Arc<AtomicBool>,
 }
 
-impl TimeSource for Backdated {
+impl TimeSource for BackdatedTimeSource {
     fn now(&self) -> SystemTime {
-        if self.signing.load(Ordering::Relaxed) { self.to } else { SystemTime::now() }
+        if self.is_signing.load(Ordering::Relaxed) { self.to } else { SystemTime::now() }
     }
 }
 
-impl Intercept for Backdated {
+impl Intercept for BackdatedTimeSource {
     fn name(&self) -> &'static str {
         "ebb-backdated"
     }
@@ -101,7 +101,7 @@ impl Intercept for Backdated {
         _: &RuntimeComponents,
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
-        self.signing.store(true, Ordering::Relaxed);
+        self.is_signing.store(true, Ordering::Relaxed);
         Ok(())
     }
 }
@@ -116,13 +116,13 @@ impl Bucket {
     /// Returns a handle whose PUT, COPY and DELETE requests expire at this time of S3's clock,
     /// however late they are sent. With `None` they expire after the usual 15 minutes.
     pub fn until(&self, expires_s: Option<u64>) -> Self {
-        let since_1970 = |s| Duration::from_secs(s).saturating_sub(SIGNATURE_LIFE);
+        let since_1970 = |s| Duration::from_secs(s).saturating_sub(SIGNATURE_VALIDITY);
         let signed_at = expires_s.and_then(|s| SystemTime::UNIX_EPOCH.checked_add(since_1970(s)));
         Self { signed_at, ..self.clone() }
     }
 
-    /// Returns a handle whose requests expire [`SHORT_LIVED_TTL`] from now. `None`: the server's time is
-    /// unknown.
+    /// Returns a handle whose requests expire [`SHORT_LIVED_TTL`] from now. `None`: the server's
+    /// time is unknown.
     pub fn short_lived(&self) -> Option<Self> {
         Some(self.until(Some(self.server_time_s()? + SHORT_LIVED_TTL.as_secs())))
     }
@@ -136,21 +136,21 @@ impl Bucket {
     /// Whether an upload has waited so long that it might expire on its way. An upload that seems
     /// to have expired long ago doesn't count as late: S3's clock may have been set back, and only
     /// sending a request shows that.
-    pub(super) fn is_late(&self) -> bool {
+    pub(super) fn is_about_to_expire(&self) -> bool {
         let times = self.signed_at.zip(self.inner.shared.clock.now());
         times.is_some_and(|(signed_at, now)| {
-            let expires = signed_at + SIGNATURE_LIFE;
-            now + UPLOAD_TIME_MIN > expires && now < expires + LONG_EXPIRED
+            let expires = signed_at + SIGNATURE_VALIDITY;
+            now + UPLOAD_VALIDITY_LEFT_MIN > expires && now < expires + EXPIRED_AGE_TO_SEND_ANYWAY
         })
     }
 
     /// Makes a request use this handle's signing time, if it has one.
-    pub(super) fn signed<T, E, B>(
+    pub(super) fn with_signing_time<T, E, B>(
         &self,
         request: CustomizableOperation<T, E, B>,
     ) -> CustomizableOperation<T, E, B> {
         let Some(to) = self.signed_at else { return request };
-        let clock = Backdated { to, signing: Arc::default() };
+        let clock = BackdatedTimeSource { to, is_signing: Arc::default() };
         let config = Config::builder().time_source(clock.clone());
         request.config_override(config.disable_clock_skew_correction(true)).interceptor(clock)
     }

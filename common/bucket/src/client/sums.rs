@@ -29,59 +29,61 @@ use crate::{
 };
 
 /// The key prefix of the objects that hold the checksums of multipart objects.
-const SUMS: &str = ".ebb/sums/";
+const CHECKSUM_KEY_PREFIX: &str = ".ebb/sums/";
 /// Number of a multipart object's bytes that one line of its checksum object covers: 16 MiB.
 pub const SUMMED_PART_BYTES: u64 = 64 * UNIT_BYTES;
 /// Maximum number of lines in one section of a checksum object. The next two constants are the data
 /// bytes that a section covers, and the section's own length.
 const SECTION_LINES: usize = 10_000;
-const SECTION_COVERS: u64 = SECTION_LINES as u64 * SUMMED_PART_BYTES;
-const SECTION_BYTES: u64 = 14 * UNIT_BYTES;
+const SECTION_DATA_BYTES: u64 = SECTION_LINES as u64 * SUMMED_PART_BYTES;
+const SECTION_TEXT_BYTES: u64 = 14 * UNIT_BYTES;
 /// Maximum number of sections of checksum objects that are cached in memory. The next constant
 /// limits their total bytes.
-const OBJECTS_MAX: usize = 64;
-const BYTES_MAX: usize = 32 << 20;
+const CACHED_SECTIONS_MAX: usize = 64;
+const CACHED_CHECKSUM_BYTES_MAX: usize = 32 << 20;
 
 /// The CRC-32C of each 256 KiB in one section of a multipart object, where known.
 #[derive(Debug, Default, PartialEq)]
-pub(crate) struct Sums {
+pub(crate) struct SectionChecksums {
     first_unit: u64,
     units: Vec<Option<u32>>,
 }
 
-impl Sums {
+impl SectionChecksums {
     pub(super) fn is_empty(&self) -> bool {
         self.units.is_empty()
     }
 
     /// Returns the checksum of the 256 KiB unit with this index in the object, if known.
-    pub(super) fn of_unit(&self, unit: u64) -> Option<u32> {
+    pub(super) fn crc_of_unit(&self, unit: u64) -> Option<u32> {
         *self.units.get(unit.checked_sub(self.first_unit)? as usize)?
     }
 }
 
 #[derive(Debug)]
-struct Entry {
-    of: (String, Etag, u64),
-    sums: Arc<OnceCell<Arc<Sums>>>,
+struct CachedSection {
+    cache_key: (String, Etag, u64),
+    sums: Arc<OnceCell<Arc<SectionChecksums>>>,
 }
 
 /// The cached checksums of multipart objects, most recently used first.
 #[derive(Debug, Default)]
-pub(super) struct SumsCache(Mutex<VecDeque<Entry>>);
+pub(super) struct ChecksumCache(Mutex<VecDeque<CachedSection>>);
 
-impl SumsCache {
-    fn cell(&self, key: &str, etag: &Etag, section: u64) -> Arc<OnceCell<Arc<Sums>>> {
+impl ChecksumCache {
+    fn cell(&self, key: &str, etag: &Etag, section: u64) -> Arc<OnceCell<Arc<SectionChecksums>>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let of = (key.to_owned(), etag.clone(), section);
-        let found = all.iter().position(|e| e.of == of);
+        let cache_key = (key.to_owned(), etag.clone(), section);
+        let found = all.iter().position(|e| e.cache_key == cache_key);
         let entry = found
             .and_then(|at| all.remove(at))
-            .unwrap_or_else(|| Entry { of, sums: Arc::default() });
+            .unwrap_or_else(|| CachedSection { cache_key, sums: Arc::default() });
         let cell = Arc::clone(&entry.sums);
         all.push_front(entry);
-        let bytes = |e: &Entry| e.sums.get().map_or(0, |sums| size_of_val(&sums.units[..]));
-        while all.len() > OBJECTS_MAX || all.iter().map(bytes).sum::<usize>() > BYTES_MAX {
+        let bytes = |e: &CachedSection| e.sums.get().map_or(0, |sums| size_of_val(&sums.units[..]));
+        while all.len() > CACHED_SECTIONS_MAX
+            || all.iter().map(bytes).sum::<usize>() > CACHED_CHECKSUM_BYTES_MAX
+        {
             all.pop_back();
         }
         cell
@@ -91,7 +93,7 @@ impl SumsCache {
 fn encode(etag: &Etag, size: u64, parts: &[Vec<u32>]) -> String {
     let mut text = String::new();
     for (section, lines) in parts.chunks(SECTION_LINES).enumerate() {
-        text += &" ".repeat((section * SECTION_BYTES as usize).saturating_sub(text.len()));
+        text += &" ".repeat((section * SECTION_TEXT_BYTES as usize).saturating_sub(text.len()));
         text += &format!("1 {etag} {size}\n");
         for crcs in lines {
             let bytes: Vec<u8> = crcs.iter().flat_map(|crc| crc.to_be_bytes()).collect();
@@ -104,12 +106,12 @@ fn encode(etag: &Etag, size: u64, parts: &[Vec<u32>]) -> String {
 
 /// Parses one section of a checksum object. `None` if the text is invalid, or names another etag or
 /// size.
-fn decode(text: &str, etag: &Etag, size: u64, section: u64) -> Option<Sums> {
+fn decode(text: &str, etag: &Etag, size: u64, section: u64) -> Option<SectionChecksums> {
     let mut lines = text.trim_end_matches(' ').lines();
     (lines.next()? == format!("1 {etag} {size}")).then_some(())?;
-    let first = section * SECTION_COVERS;
+    let first = section * SECTION_DATA_BYTES;
     let mut sums = Vec::new();
-    for start in (first..size.min(first + SECTION_COVERS)).step_by(SUMMED_PART_BYTES as usize) {
+    for start in (first..size.min(first + SECTION_DATA_BYTES)).step_by(SUMMED_PART_BYTES as usize) {
         let units = (size - start).min(SUMMED_PART_BYTES).div_ceil(UNIT_BYTES) as usize;
         let bytes = base64::decode(lines.next()?).ok()?;
         let (crcs, rest) = bytes.as_chunks::<4>();
@@ -120,7 +122,10 @@ fn decode(text: &str, etag: &Etag, size: u64, section: u64) -> Option<Sums> {
         }
         rest.is_empty().then_some(())?;
     }
-    lines.next().is_none().then_some(Sums { first_unit: first / UNIT_BYTES, units: sums })
+    lines
+        .next()
+        .is_none()
+        .then_some(SectionChecksums { first_unit: first / UNIT_BYTES, units: sums })
 }
 
 impl Bucket {
@@ -134,14 +139,14 @@ impl Bucket {
         parts: &[Vec<u32>],
     ) -> Result<(), S3Error> {
         let body = encode(etag, size, parts).into_bytes();
-        let key = format!("{SUMS}{key}");
+        let key = format!("{CHECKSUM_KEY_PREFIX}{key}");
         self.put(&key, body, &Metadata::new(), &Condition::None).await.map(drop)
     }
 
     /// Deletes the companion object with a multipart object's checksums, after the multipart object
     /// was deleted or replaced by a plain object.
     pub async fn delete_sums(&self, key: &str) -> Result<(), S3Error> {
-        self.delete(&format!("{SUMS}{key}"), None).await
+        self.delete(&format!("{CHECKSUM_KEY_PREFIX}{key}"), None).await
     }
 
     /// Returns the checksums of the section of a multipart object that contains offset `at`, from
@@ -152,16 +157,16 @@ impl Bucket {
         etag: &'a Etag,
         size: u64,
         at: u64,
-    ) -> BoxFuture<'a, Arc<Sums>> {
-        let section = at / SECTION_COVERS;
+    ) -> BoxFuture<'a, Arc<SectionChecksums>> {
+        let section = at / SECTION_DATA_BYTES;
         let cell = self.inner.sums.cell(key, etag, section);
         let read = async move || {
-            let first = section * SECTION_BYTES;
-            let range = first..first + SECTION_BYTES.min(1_000 + size / UNIT_BYTES * 6);
+            let first = section * SECTION_TEXT_BYTES;
+            let range = first..first + SECTION_TEXT_BYTES.min(1_000 + size / UNIT_BYTES * 6);
             // Reads through the handle with separate permits: the caller already holds a request
             // permit, and could deadlock waiting for a second.
             let nested = self.inner.nested.as_ref().unwrap_or(self);
-            let found = nested.get_bytes(&format!("{SUMS}{key}"), None, range).await;
+            let found = nested.get_bytes(&format!("{CHECKSUM_KEY_PREFIX}{key}"), None, range).await;
             let text = match found {
                 Ok(bytes) => String::from_utf8(bytes.into()).ok(),
                 Err(e) if e.is_not_found() || e.is_lasting() => None,
@@ -178,7 +183,7 @@ impl Bucket {
     pub async fn part_sums(&self, key: &str, etag: &Etag, size: u64, start: u64) -> Vec<u32> {
         let sums = self.sums(key, etag, size, start).await;
         let units = start / UNIT_BYTES..size.min(start + SUMMED_PART_BYTES).div_ceil(UNIT_BYTES);
-        units.map(|unit| sums.of_unit(unit)).collect::<Option<_>>().unwrap_or_default()
+        units.map(|unit| sums.crc_of_unit(unit)).collect::<Option<_>>().unwrap_or_default()
     }
 }
 
@@ -207,11 +212,11 @@ mod tests {
             (0..parts).map(|run| (run * 64..run * 64 + 64).collect()).collect();
         let size = u64::from(parts) * SUMMED_PART_BYTES;
         let text = encode(&etag, size, &crcs);
-        for (section, text) in text.as_bytes().chunks(SECTION_BYTES as usize).enumerate() {
+        for (section, text) in text.as_bytes().chunks(SECTION_TEXT_BYTES as usize).enumerate() {
             let text = std::str::from_utf8(text).expect("ASCII");
             let sums = decode(text, &etag, size, section as u64).expect("a section");
-            let unit = section as u64 * SECTION_COVERS / UNIT_BYTES + 5;
-            assert_eq!(sums.of_unit(unit), Some(unit as u32));
+            let unit = section as u64 * SECTION_DATA_BYTES / UNIT_BYTES + 5;
+            assert_eq!(sums.crc_of_unit(unit), Some(unit as u32));
         }
     }
 }

@@ -9,7 +9,7 @@ use aws_config::BehaviorVersion;
 use aws_credential_types::provider::{self, error::CredentialsError};
 use aws_sdk_s3::config::Credentials;
 
-use super::connect::{Connectors, profiles, variable};
+use super::connect::{Connectors, env_variable, profiles};
 
 /// The settings for exchanging a web identity token for credentials, from the environment or the
 /// AWS profile.
@@ -24,7 +24,7 @@ impl WebIdentity {
     /// Reads the web identity settings. `None` if no token file is configured, or if other
     /// credentials take precedence in the SDK's order.
     pub(super) async fn find() -> Option<Self> {
-        if variable("AWS_ACCESS_KEY_ID").is_some() {
+        if env_variable("AWS_ACCESS_KEY_ID").is_some() {
             return None;
         }
         let profiles = profiles().await;
@@ -38,9 +38,9 @@ impl WebIdentity {
             return None;
         }
         Some(Self {
-            token_file: variable("AWS_WEB_IDENTITY_TOKEN_FILE")?,
-            role: variable("AWS_ROLE_ARN"),
-            session: variable("AWS_ROLE_SESSION_NAME"),
+            token_file: env_variable("AWS_WEB_IDENTITY_TOKEN_FILE")?,
+            role: env_variable("AWS_ROLE_ARN"),
+            session: env_variable("AWS_ROLE_SESSION_NAME"),
         })
     }
 
@@ -57,8 +57,8 @@ impl WebIdentity {
         let mut config = aws_sdk_sts::config::Builder::from(&shared);
         // Other S3 servers than AWS have their token service at the S3 endpoint. But a token for an
         // AWS role is never sent to such a server, which may be another company's.
-        let is_at_s3 = !self.role.as_deref().is_some_and(is_of_aws)
-            && variable("AWS_ENDPOINT_URL_STS").is_none();
+        let is_at_s3 = !self.role.as_deref().is_some_and(is_aws_role_arn)
+            && env_variable("AWS_ENDPOINT_URL_STS").is_none();
         if let Some(endpoint) = connectors.endpoint.as_ref().filter(|_| is_at_s3) {
             config = config.endpoint_url(endpoint).http_client(connectors.s3_http.clone());
         }
@@ -84,7 +84,7 @@ impl WebIdentity {
 }
 
 /// Whether the ARN of a role names an account at AWS, which has twelve digits.
-fn is_of_aws(role: &str) -> bool {
+fn is_aws_role_arn(role: &str) -> bool {
     let account = role.split(':').nth(4).unwrap_or_default();
     role.starts_with("arn:aws") && account.len() == 12
 }
@@ -95,9 +95,9 @@ mod tests {
 
     #[test]
     fn roles_at_aws_are_told_from_those_of_other_servers() {
-        assert!(is_of_aws("arn:aws:iam::123456789012:role/notebook"));
-        assert!(is_of_aws("arn:aws-cn:iam::123456789012:role/notebook"));
-        assert!(!is_of_aws("arn:minio:iam:::role/notebook"));
-        assert!(!is_of_aws("arn:aws:iam:::role/notebook"));
+        assert!(is_aws_role_arn("arn:aws:iam::123456789012:role/notebook"));
+        assert!(is_aws_role_arn("arn:aws-cn:iam::123456789012:role/notebook"));
+        assert!(!is_aws_role_arn("arn:minio:iam:::role/notebook"));
+        assert!(!is_aws_role_arn("arn:aws:iam:::role/notebook"));
     }
 }

@@ -29,7 +29,7 @@ impl Condition {
 
 /// Extracts the new object's etag from a successful reply. A reply without an etag gives
 /// `Ambiguous`, because the outcome is unknown.
-pub(super) fn made(op: Operation, key: &str, etag: Option<&str>) -> Result<Etag, S3Error> {
+pub(super) fn etag_of_reply(op: Operation, key: &str, etag: Option<&str>) -> Result<Etag, S3Error> {
     match etag {
         Some(etag) if !etag.is_empty() => Ok(Etag::new(etag)),
         _ => Err(S3Error::new(ErrorKind::Ambiguous, op, key, "reply without an etag")),
@@ -39,7 +39,7 @@ pub(super) fn made(op: Operation, key: &str, etag: Option<&str>) -> Result<Etag,
 impl Bucket {
     /// Returns the verified etag of a new object. If the reply's etag `made` differs from
     /// `expected`, the usual etag for these bytes, a HEAD decides which etag is right.
-    pub(super) async fn confirmed(
+    pub(super) async fn confirm_etag(
         &self,
         op: Operation,
         key: &str,
@@ -89,12 +89,12 @@ impl Bucket {
         let full = self.full_key(op, key)?;
         let (if_match, if_none_match) = condition.headers(self);
         let checksums = self.config().content_md5.then(|| body.checksums());
-        let mut metadata = self.as_configured(key, metadata);
+        let mut metadata = self.with_configured_encryption_and_class(key, metadata);
         if let Some(checksums) = &checksums {
             checksums.write_to(&mut metadata);
         }
         let expected = checksums.as_ref().map(Checksums::etag);
-        let (length, md5) = (length(op, key, &body)?, checksums.map(|c| c.content_md5()));
+        let (length, md5) = (content_length(op, key, &body)?, checksums.map(|c| c.content_md5()));
         let put = |stream| {
             let request = self
                 .client()
@@ -112,11 +112,11 @@ impl Bucket {
                 // The body isn't signed: Content-MD5 already protects the bytes, and their SHA-256
                 // would double the cost.
                 .disable_payload_signing();
-            self.signed(request).send()
+            self.with_signing_time(request).send()
         };
         let reply = self.upload(op, key, &body, put).await?;
         let expected = expected.filter(|_| !is_kms_encrypted(reply.server_side_encryption()));
-        self.confirmed(op, key, made(op, key, reply.e_tag())?, expected).await
+        self.confirm_etag(op, key, etag_of_reply(op, key, reply.e_tag())?, expected).await
     }
 
     /// Copies an object of at most 5 GiB within the bucket; larger objects must be copied in parts.
@@ -168,15 +168,16 @@ impl Bucket {
             .set_if_none_match(if_none_match);
         let none = Metadata::new();
         let copy = || {
-            let metadata = self.as_configured(key, metadata.unwrap_or(&none));
+            let metadata =
+                self.with_configured_encryption_and_class(key, metadata.unwrap_or(&none));
             let headers = headers::send_with_copy(&metadata);
-            self.signed(request.clone().customize().mutate_request(headers)).send()
+            self.with_signing_time(request.clone().customize().mutate_request(headers)).send()
         };
         let (reply, _) = self.send(op, key, Duration::ZERO, copy).await?;
-        let made = made(op, key, reply.copy_object_result().and_then(|r| r.e_tag()))?;
+        let made = etag_of_reply(op, key, reply.copy_object_result().and_then(|r| r.e_tag()))?;
         let sealed = is_kms_encrypted(reply.server_side_encryption());
         let same = source_etag.filter(|etag| !sealed && !etag.is_of_parts()).cloned();
-        self.confirmed(op, key, made, same).await
+        self.confirm_etag(op, key, made, same).await
     }
 
     /// Deletes an object. Also succeeds if the key doesn't exist, even with a condition.
@@ -190,7 +191,7 @@ impl Bucket {
             .bucket(self.name())
             .key(full)
             .set_if_match(if_match.map(|etag| self.if_match(etag)));
-        let delete = || self.signed(request.clone().customize()).send();
+        let delete = || self.with_signing_time(request.clone().customize()).send();
         match self.send(op, key, Duration::ZERO, delete).await {
             Ok(_) => Ok(()),
             Err(e) if e.kind == ErrorKind::NotFound => Ok(()),
@@ -204,7 +205,7 @@ pub(super) fn is_kms_encrypted(by: Option<&ServerSideEncryption>) -> bool {
     matches!(by, Some(ServerSideEncryption::AwsKms | ServerSideEncryption::AwsKmsDsse))
 }
 
-pub(super) fn length(op: Operation, key: &str, body: &UploadBody) -> Result<i64, S3Error> {
+pub(super) fn content_length(op: Operation, key: &str, body: &UploadBody) -> Result<i64, S3Error> {
     i64::try_from(body.len())
         .map_err(|_| S3Error::new(ErrorKind::Invalid, op, key, "the body is too long"))
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 /// Time in ms without an acknowledgement to the leader, after which the metrics show a voter as
 /// down.
-const VOTER_SILENT_MS: u64 = 3_000;
+const VOTER_DOWN_AFTER_MS: u64 = 3_000;
 
 /// The leader's report of the cluster's state.
 #[derive(Debug)]
@@ -23,18 +23,18 @@ pub struct ClusterStats {
 
 impl ClusterStats {
     pub(crate) fn write(&self, metrics: &mut MetricSet) {
-        self.safety(metrics);
-        self.requests(metrics);
-        self.size(metrics);
-        self.metadata(metrics);
-        self.nodes(metrics);
+        self.write_durability_metrics(metrics);
+        self.write_request_metrics(metrics);
+        self.write_cluster_size_metrics(metrics);
+        self.write_metadata_metrics(metrics);
+        self.write_node_metrics(metrics);
     }
 
     fn counter(&self, name: &str) -> u64 {
         self.status.counters.iter().find(|(known, _)| known == name).map_or(0, |(_, n)| *n)
     }
 
-    fn safety(&self, metrics: &mut MetricSet) {
+    fn write_durability_metrics(&self, metrics: &mut MetricSet) {
         let s = &self.status;
         metrics
             .gauge("ebb_dirty_bytes", "Bytes on the nodes that S3 doesn't have yet, with copies.")
@@ -61,7 +61,7 @@ impl ClusterStats {
         metrics.gauge("ebb_warnings", "Warnings in `ebb status`.").is(s.warnings.len());
     }
 
-    fn requests(&self, metrics: &mut MetricSet) {
+    fn write_request_metrics(&self, metrics: &mut MetricSet) {
         let totals = &self.status.totals;
         metrics
             .counter("ebb_requests", "Reads and writes that the nodes answered.")
@@ -79,7 +79,7 @@ impl ClusterStats {
             .is(Value::of_ms(totals.s3.wait_ms));
     }
 
-    fn size(&self, metrics: &mut MetricSet) {
+    fn write_cluster_size_metrics(&self, metrics: &mut MetricSet) {
         let s = &self.status;
         let count = |state| s.map.nodes.iter().filter(|n| n.state == state).count();
         let states = [
@@ -105,7 +105,7 @@ impl ClusterStats {
         metrics.gauge("ebb_sessions", "Mounts and other clients.").is(s.sessions.len());
     }
 
-    fn metadata(&self, metrics: &mut MetricSet) {
+    fn write_metadata_metrics(&self, metrics: &mut MetricSet) {
         metrics.gauge("ebb_inodes", "Files and directories that are known.").is(self.status.inodes);
         let kinds = [("query", self.counter("queries")), ("change", self.counter("mutations"))];
         metrics
@@ -117,7 +117,7 @@ impl ClusterStats {
         metrics
             .gauge("ebb_meta_disk_full", "1 while the leader's disk has no room for new files.")
             .is(self.counter("meta_disk_full"));
-        let is_up = |v: &VoterStatus| v.heard_ms.is_some_and(|ms| ms < VOTER_SILENT_MS);
+        let is_up = |v: &VoterStatus| v.heard_ms.is_some_and(|ms| ms < VOTER_DOWN_AFTER_MS);
         metrics
             .gauge("ebb_voter_up", "1 if the metadata server answers the leader.")
             .by("voter", self.voters.iter().map(|v| (v.id, is_up(v))));
@@ -126,7 +126,7 @@ impl ClusterStats {
             .by("voter", self.voters.iter().filter_map(|v| Some((v.id, v.lag?))));
     }
 
-    fn nodes(&self, metrics: &mut MetricSet) {
+    fn write_node_metrics(&self, metrics: &mut MetricSet) {
         let s = &self.status;
         let is_up = |n: &NodeStatus| s.cut_off.iter().all(|c| c.node != n.node);
         metrics
@@ -158,7 +158,7 @@ pub fn cores(metrics: &mut MetricSet, cores: &[CoreStats]) {
 /// reads the value from one core's counters.
 type CoreMetric = (&'static str, &'static str, fn(&CoreStats) -> u64);
 
-const SIZES: [CoreMetric; 5] = [
+const SUMMED_CORE_GAUGES: [CoreMetric; 5] = [
     ("capacity_bytes", "Room for data.", |c| c.capacity_bytes),
     ("dirty_bytes", "Bytes that S3 doesn't have yet.", |c| c.dirty_bytes),
     ("clean_bytes", "Bytes that are cached.", |c| c.clean_bytes),
@@ -166,7 +166,7 @@ const SIZES: [CoreMetric; 5] = [
     ("damaged_blocks", "Damaged blocks that S3 doesn't have.", |c| c.damaged_blocks),
 ];
 
-const COUNTS: [CoreMetric; 9] = [
+const CORE_COUNTERS: [CoreMetric; 9] = [
     ("reads", "Reads answered.", |c| c.reads),
     ("writes", "Writes answered.", |c| c.writes),
     ("read_bytes", "Bytes read.", |c| c.read_bytes),
@@ -178,13 +178,13 @@ const COUNTS: [CoreMetric; 9] = [
     ("syncs", "Syncs of the device.", |c| c.syncs),
 ];
 
-const TIMES_MS: [CoreMetric; 2] = [
+const CORE_TIME_COUNTERS_MS: [CoreMetric; 2] = [
     ("sync_seconds", "Time of the syncs.", |c| c.sync_ms),
     ("busy_seconds", "Processor time of the cores.", |c| c.busy_ms),
 ];
 
 /// Gauges that report the maximum over the cores. The values are in thousandths.
-const WORST: [CoreMetric; 2] = [
+const MAX_OVER_CORES_GAUGES: [CoreMetric; 2] = [
     ("recent_sync_seconds", "Time of a sync of the device, lately.", |c| c.recent_sync_ms),
     ("pressure_ratio", "Used share of the room for dirty data.", |c| c.pressure_permille.into()),
 ];
@@ -200,19 +200,19 @@ fn write_core_metrics(
         parts.iter().map(move |(part, cores)| (part, cores.iter().map(of).fold(0, with)))
     };
     let thousandths = |(part, n)| (part, n as f64 / 1e3);
-    for (name, help, of) in SIZES {
+    for (name, help, of) in SUMMED_CORE_GAUGES {
         metrics.gauge(format!("ebb_{label}_{name}"), help).by(label, each(of, u64::saturating_add));
     }
-    for (name, help, of) in WORST {
+    for (name, help, of) in MAX_OVER_CORES_GAUGES {
         let series = each(of, u64::max).map(thousandths);
         metrics.gauge(format!("ebb_{label}_{name}"), help).by(label, series);
     }
-    for (name, help, of) in COUNTS {
+    for (name, help, of) in CORE_COUNTERS {
         metrics
             .counter(format!("ebb_{label}_{name}"), help)
             .by(label, each(of, u64::saturating_add));
     }
-    for (name, help, of) in TIMES_MS {
+    for (name, help, of) in CORE_TIME_COUNTERS_MS {
         let series = each(of, u64::saturating_add).map(thousandths);
         metrics.counter(format!("ebb_{label}_{name}"), help).by(label, series);
     }

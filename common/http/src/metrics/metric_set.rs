@@ -56,7 +56,7 @@ impl From<f64> for Value {
 
 type Labels = Vec<(&'static str, String)>;
 
-/// A metric with its series.
+/// A Prometheus metric family: name, help text, type, and one value for each set of labels.
 #[derive(Debug)]
 pub struct Family {
     name: String,

@@ -37,8 +37,9 @@ const REPLY_CACHE_TTL: Duration = Duration::from_millis(200);
 /// Timeout of a call to the leader.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
-const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-const TEXT: &str = "text/plain; charset=utf-8";
+const OPEN_METRICS_CONTENT_TYPE: &str =
+    "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 
 /// The reason that `/readyz` gives when the metadata leader doesn't answer.
 pub const NO_LEADER: &str = "no leader of the metadata servers answers";
@@ -64,7 +65,7 @@ pub trait MetricsSource: Send + Sync + 'static {
     }
 }
 
-async fn ask(leader: &LeaderClient, call: AdminCall) -> Option<AdminReply> {
+async fn call_leader(leader: &LeaderClient, call: AdminCall) -> Option<AdminReply> {
     match leader.call(&Request::Admin(call), LEADER_TIMEOUT).await {
         Ok(Response::Admin(Ok(reply))) => Some(reply),
         other => {
@@ -77,7 +78,7 @@ async fn ask(leader: &LeaderClient, call: AdminCall) -> Option<AdminReply> {
 /// Asks the metadata leader for the cluster's status. The error is a text for
 /// [`MetricsSource::ready`].
 pub async fn status(leader: &LeaderClient) -> Result<ClusterStatus, String> {
-    match ask(leader, AdminCall::Status).await {
+    match call_leader(leader, AdminCall::Status).await {
         Some(AdminReply::Status(status)) => Ok(*status),
         _ => Err(NO_LEADER.into()),
     }
@@ -86,7 +87,7 @@ pub async fn status(leader: &LeaderClient) -> Result<ClusterStatus, String> {
 /// Asks the leader of a metadata shard for the shard's voters. The error is a text for
 /// [`MetricsSource::ready`].
 pub async fn voters(leader: &LeaderClient) -> Result<Vec<VoterStatus>, String> {
-    match ask(leader, AdminCall::Voters).await {
+    match call_leader(leader, AdminCall::Voters).await {
         Some(AdminReply::Voters(voters)) => Ok(voters),
         _ => Err(NO_LEADER.into()),
     }
@@ -104,9 +105,9 @@ pub struct ListenError {
 }
 
 /// A cached reply, with the time at which it was fetched.
-struct Cached<T>(Mutex<Option<(Instant, T)>>);
+struct CachedReply<T>(Mutex<Option<(Instant, T)>>);
 
-impl<T: Clone> Cached<T> {
+impl<T: Clone> CachedReply<T> {
     /// Returns the cached reply if it is fresh, and otherwise awaits `ask` and caches the result.
     /// Concurrent callers share that one call.
     async fn get(&self, ask: impl Future<Output = T>, at_timeout: T) -> T {
@@ -121,27 +122,27 @@ impl<T: Clone> Cached<T> {
     }
 }
 
-struct Shared {
+struct MonitorState {
     role: &'static str,
-    started: SystemTime,
+    started_at: SystemTime,
     source: OnceLock<Box<dyn MetricsSource>>,
-    ready: Cached<Result<(), String>>,
-    cluster_text: Cached<Arc<str>>,
+    ready: CachedReply<Result<(), String>>,
+    cluster_metrics_text: CachedReply<Arc<str>>,
 }
 
 /// A process's HTTP port for metrics and health checks. Dropping the monitor closes the port.
-pub struct Monitor(Option<Open>);
+pub struct Monitor(Option<OpenPort>);
 
-struct Open {
+struct OpenPort {
     address: SocketAddr,
-    shared: Arc<Shared>,
-    serving: JoinHandle<()>,
+    shared: Arc<MonitorState>,
+    server_task: JoinHandle<()>,
     _stop: watch::Sender<bool>,
 }
 
-impl Drop for Open {
+impl Drop for OpenPort {
     fn drop(&mut self) {
-        self.serving.abort();
+        self.server_task.abort();
     }
 }
 
@@ -156,12 +157,12 @@ impl Monitor {
         let failed = |source| ListenError { address, source };
         let listener = TcpListener::bind(address).await.map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(MonitorState {
             role,
-            started: SystemTime::now(),
+            started_at: SystemTime::now(),
             source: OnceLock::new(),
-            ready: Cached(Mutex::default()),
-            cluster_text: Cached(Mutex::default()),
+            ready: CachedReply(Mutex::default()),
+            cluster_metrics_text: CachedReply(Mutex::default()),
         });
         let answering = Arc::clone(&shared);
         let answer: port::Answer = Box::new(move |request| {
@@ -170,9 +171,9 @@ impl Monitor {
         });
         let (stop, stopped) = watch::channel(false);
         let port = Port { answer, connections_max: CONNECTIONS_MAX, tls: None };
-        let serving = tokio::spawn(port::serve(listener, port, stopped));
+        let server_task = tokio::spawn(port::serve(listener, port, stopped));
         tracing::info!(%address, "serving /metrics, /livez and /readyz");
-        Ok(Self(Some(Open { address, shared, serving, _stop: stop })))
+        Ok(Self(Some(OpenPort { address, shared, server_task, _stop: stop })))
     }
 
     /// The address of the metrics port, or `None` if the process has no such port.
@@ -197,10 +198,10 @@ fn reply(status: StatusCode, kind: &'static str, body: impl Into<String>) -> Htt
     reply
 }
 
-impl Shared {
+impl MonitorState {
     async fn answer(&self, request: &Parts) -> HttpResponse {
         if !matches!(request.method, Method::GET | Method::HEAD) {
-            let mut refusal = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT, "use GET\n");
+            let mut refusal = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT_CONTENT_TYPE, "use GET\n");
             refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return refusal;
         }
@@ -210,17 +211,21 @@ impl Shared {
             (proof.0)();
         }
         match request.uri.path() {
-            "/livez" => reply(StatusCode::OK, TEXT, "ok\n"),
+            "/livez" => reply(StatusCode::OK, TEXT_CONTENT_TYPE, "ok\n"),
             "/readyz" => match self.ready().await {
-                Ok(()) => reply(StatusCode::OK, TEXT, "ok\n"),
-                Err(why) => reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, why + "\n"),
+                Ok(()) => reply(StatusCode::OK, TEXT_CONTENT_TYPE, "ok\n"),
+                Err(why) => reply(StatusCode::SERVICE_UNAVAILABLE, TEXT_CONTENT_TYPE, why + "\n"),
             },
-            "/metrics" => self.metrics(&self.cluster_text().await),
+            "/metrics" => self.metrics(&self.cluster_metrics_text().await),
             "/metrics/own" => self.metrics(""),
             "/targets" if let Some(targets) = self.targets(request) => {
                 reply(StatusCode::OK, "application/json", targets)
             }
-            _ => reply(StatusCode::NOT_FOUND, TEXT, "this port has /metrics, /livez and /readyz\n"),
+            _ => reply(
+                StatusCode::NOT_FOUND,
+                TEXT_CONTENT_TYPE,
+                "this port has /metrics, /livez and /readyz\n",
+            ),
         }
     }
 
@@ -229,21 +234,25 @@ impl Shared {
         self.ready.get(source.ready(), Err(NO_LEADER.into())).await
     }
 
-    async fn cluster_text(&self) -> Arc<str> {
+    async fn cluster_metrics_text(&self) -> Arc<str> {
         let Some(source) = self.source.get() else { return Arc::default() };
         let text = async {
             let mut metrics = MetricSet::default();
             source.cluster().await.inspect(|stats| stats.write(&mut metrics));
             metrics.into_text().into()
         };
-        self.cluster_text.get(text, Arc::default()).await
+        self.cluster_metrics_text.get(text, Arc::default()).await
     }
 
     fn metrics(&self, of_cluster: &str) -> HttpResponse {
         let mut metrics = MetricSet::default();
-        super::process::write(&mut metrics, self.role, self.started);
+        super::process::write(&mut metrics, self.role, self.started_at);
         self.source.get().inspect(|source| source.write(&mut metrics));
-        reply(StatusCode::OK, OPEN_METRICS, metrics.into_text() + of_cluster + "# EOF\n")
+        reply(
+            StatusCode::OK,
+            OPEN_METRICS_CONTENT_TYPE,
+            metrics.into_text() + of_cluster + "# EOF\n",
+        )
     }
 
     fn targets(&self, request: &Parts) -> Option<String> {
