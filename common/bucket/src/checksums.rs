@@ -1,4 +1,5 @@
-//! CRC-32Cs of an object's units in its metadata, to check any range of it (I10).
+//! The CRC-32C of each 256 KiB of an object, stored in the object's metadata so that a read of any
+//! range can be verified (I10).
 //!
 //! S3's own checksums cover whole objects or parts, but data nodes fetch ranges. So an object from
 //! a single PUT has the checksum of each 256 KiB in `x-amz-meta-ebb-crc`, which comes with every
@@ -17,12 +18,12 @@ use crate::types::{Etag, METADATA_BYTES_MAX, Metadata, metadata_bytes};
 
 /// Bytes of a *unit*, the range that one checksum covers. An object's last unit may be shorter.
 pub const UNIT_BYTES: u64 = 256 << 10;
-/// Metadata name of an object's checksums.
+/// The name of the object metadata entry that holds the object's checksums.
 pub const EBB_CRC: &str = "ebb-crc";
-/// Version of the text format.
-const VERSION: &str = "1";
+/// Version of the text format of an object's checksums.
+const CHECKSUMS_FORMAT_VERSION: &str = "1";
 
-/// Checksums of one object.
+/// The MD5 of a whole object, and the CRC-32C of each 256 KiB.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Checksums {
     md5: [u8; 16],
@@ -43,7 +44,7 @@ impl Checksums {
     pub fn from_metadata(metadata: &Metadata, size: u64) -> Option<Self> {
         let mut fields = metadata.get(EBB_CRC)?.trim().split('.');
         let (version, md5, crcs) = (fields.next()?, fields.next()?, fields.next()?);
-        if version != VERSION || fields.next().is_some() {
+        if version != CHECKSUMS_FORMAT_VERSION || fields.next().is_some() {
             return None;
         }
         let bytes = base64::decode(crcs).ok()?;
@@ -61,14 +62,18 @@ impl Checksums {
             return;
         }
         let bytes: Vec<u8> = self.crcs.iter().flat_map(|crc| crc.to_be_bytes()).collect();
-        let text = format!("{VERSION}.{}.{}", base64::encode(self.md5), base64::encode(bytes));
+        let text = format!(
+            "{CHECKSUMS_FORMAT_VERSION}.{}.{}",
+            base64::encode(self.md5),
+            base64::encode(bytes)
+        );
         metadata.insert(EBB_CRC.to_owned(), text);
         if metadata_bytes(metadata) > METADATA_BYTES_MAX {
             metadata.remove(EBB_CRC);
         }
     }
 
-    /// The checksum of each unit.
+    /// Returns the CRC-32C of each 256 KiB of the object.
     pub(crate) fn crcs(self) -> Vec<u32> {
         self.crcs
     }
@@ -78,67 +83,68 @@ impl Checksums {
         base64::encode(self.md5)
     }
 
-    /// The etag that most servers give to these bytes.
+    /// Returns the etag that most S3 servers give to an object with these bytes: their MD5.
     pub(crate) fn etag(&self) -> Etag {
         Etag::new(hex::encode(self.md5))
     }
 }
 
-/// Computes the CRC-32Cs of units while the bytes arrive.
+/// Computes the CRC-32C of each 256 KiB of an object while the bytes arrive.
 #[derive(Debug, Default)]
 pub(crate) struct Units {
-    done: Vec<u32>,
+    finished_crcs: Vec<u32>,
     crc: u32,
-    /// Bytes of the unit that is not complete yet.
-    taken: u64,
+    /// Number of bytes in the current, incomplete unit of 256 KiB.
+    current_unit_bytes: u64,
 }
 
 impl Units {
     fn take(&mut self, mut piece: &[u8]) {
         while !piece.is_empty() {
-            let left = usize::try_from(UNIT_BYTES - self.taken).unwrap_or(usize::MAX);
+            let left = usize::try_from(UNIT_BYTES - self.current_unit_bytes).unwrap_or(usize::MAX);
             let (now, later) = piece.split_at(piece.len().min(left));
             self.crc = crc32c::crc32c_append(self.crc, now);
-            self.taken += now.len() as u64;
-            if self.taken == UNIT_BYTES {
-                self.done.push(std::mem::take(&mut self.crc));
-                self.taken = 0;
+            self.current_unit_bytes += now.len() as u64;
+            if self.current_unit_bytes == UNIT_BYTES {
+                self.finished_crcs.push(std::mem::take(&mut self.crc));
+                self.current_unit_bytes = 0;
             }
             piece = later;
         }
     }
 
     fn end(mut self) -> Vec<u32> {
-        if self.taken > 0 {
-            self.done.push(self.crc);
+        if self.current_unit_bytes > 0 {
+            self.finished_crcs.push(self.crc);
         }
-        self.done
+        self.finished_crcs
     }
 }
 
-/// The result of checking a body.
+/// The result of verifying the body of a GET against the object's checksums.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    /// The bytes match everything that is known about them.
+pub(crate) enum ChecksumVerdict {
+    /// The bytes match all known checksums.
     Right,
-    /// The bytes are wrong.
+    /// The bytes don't match checksums that certainly belong to this object.
     Wrong,
-    /// The bytes do not match the recorded checksums, but these may belong to other bytes. The
-    /// number is a fingerprint of the bytes: if two replies have the same one, S3 really holds
-    /// these bytes.
-    Doubtful(u32),
+    /// The bytes don't match the recorded checksums, but those checksums may be from an earlier
+    /// version of the object. The number is a fingerprint of the received bytes: if two replies
+    /// have the same fingerprint, S3 really holds these bytes.
+    Inconclusive(u32),
 }
 
 /// Compares the bytes of a reply with what is known about the object.
 #[derive(Debug)]
-pub(crate) enum Comparison {
+pub(crate) enum ChecksumVerifier {
     Nothing,
-    /// Compares with the etag of the whole object, which may be an MD5.
+    /// Compares the MD5 of the whole object with the etag, which may or may not be an MD5.
     Whole {
         md5: Md5,
         etag: Etag,
     },
-    /// Compares whole units, from the first one that begins in the range.
+    /// Compares the CRC-32C of each whole unit of 256 KiB, from the first unit that begins in the
+    /// range.
     Units {
         skip: u64,
         found: Units,
@@ -147,16 +153,18 @@ pub(crate) enum Comparison {
     },
 }
 
-impl Comparison {
-    /// For a range of an object of `size` bytes whose metadata has checksums.
+impl ChecksumVerifier {
+    /// Starts to verify a range of an object of `size` bytes against the checksums from the
+    /// object's metadata.
     pub(crate) fn new(known: Checksums, etag: &Etag, range: &Range<u64>, size: u64) -> Self {
         let is_certain = known.etag() == *etag;
         let from_first = known.crcs.into_iter().skip(range.start.div_ceil(UNIT_BYTES) as usize);
         Self::units(from_first.map(Some), is_certain, range, size)
     }
 
-    /// For a range of an object of `size` bytes. `known`: the checksums of the units from the first
-    /// one that begins in the range. `is_certain`: they certainly belong to these bytes.
+    /// Starts to verify a range of an object of `size` bytes. `known` has the checksum of each 256
+    /// KiB, from the first unit that begins in the range. `is_certain` says that these checksums
+    /// certainly belong to this version of the object.
     pub(crate) fn units(
         known: impl Iterator<Item = Option<u32>>,
         is_certain: bool,
@@ -171,8 +179,8 @@ impl Comparison {
         Self::Units { skip, found: Units::default(), known, is_certain }
     }
 
-    /// For a whole object of which only the etag is known. The etag is not an MD5 for objects of
-    /// parts, for some encrypted objects, and on some servers.
+    /// Starts to verify a whole object against its etag, for lack of other checksums. The etag is
+    /// not an MD5 for multipart objects, for some encrypted objects, and on some servers.
     pub(crate) fn whole(etag: &Etag) -> Self {
         let text = etag.as_str();
         match text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit()) {
@@ -194,15 +202,15 @@ impl Comparison {
         }
     }
 
-    /// Returns the result after the last byte.
-    pub(crate) fn end(self) -> Verdict {
+    /// Finishes the comparison after the last byte, and returns whether the bytes match.
+    pub(crate) fn end(self) -> ChecksumVerdict {
         match self {
-            Self::Nothing => Verdict::Right,
+            Self::Nothing => ChecksumVerdict::Right,
             Self::Whole { md5, etag } => {
                 let found: [u8; 16] = md5.finalize().into();
                 match etag.as_str() == hex::encode(found) {
-                    true => Verdict::Right,
-                    false => Verdict::Doubtful(crc32c::crc32c(&found)),
+                    true => ChecksumVerdict::Right,
+                    false => ChecksumVerdict::Inconclusive(crc32c::crc32c(&found)),
                 }
             }
             Self::Units { found, known, is_certain, .. } => {
@@ -212,12 +220,12 @@ impl Comparison {
                     .zip(&known)
                     .all(|(found, known)| known.is_none_or(|crc| crc == *found))
                 {
-                    Verdict::Right
+                    ChecksumVerdict::Right
                 } else if is_certain {
-                    Verdict::Wrong
+                    ChecksumVerdict::Wrong
                 } else {
                     let bytes: Vec<u8> = found.iter().flat_map(|crc| crc.to_be_bytes()).collect();
-                    Verdict::Doubtful(crc32c::crc32c(&bytes))
+                    ChecksumVerdict::Inconclusive(crc32c::crc32c(&bytes))
                 }
             }
         }

@@ -111,19 +111,19 @@ impl std::fmt::Display for ClusterId {
 }
 
 impl SessionId {
-    const OF_TOKEN: u64 = 1 << 52;
+    const TOKEN_SESSION_FLAG: u64 = 1 << 52;
 
-    /// The id of a token's session with this number.
+    /// Builds the id of a session that was opened with a token, from the session's number.
     pub const fn of_token(number: u64) -> Self {
-        Self(number | Self::OF_TOKEN)
+        Self(number | Self::TOKEN_SESSION_FLAG)
     }
     /// Whether the session was opened with a token instead of the cluster key.
     pub const fn is_of_token(self) -> bool {
-        self.0 & Self::OF_TOKEN != 0
+        self.0 & Self::TOKEN_SESSION_FLAG != 0
     }
     /// The session's number, which counts up with each session of a cluster.
     pub const fn number(self) -> u64 {
-        self.0 & !Self::OF_TOKEN
+        self.0 & !Self::TOKEN_SESSION_FLAG
     }
 }
 
@@ -135,12 +135,16 @@ impl UserId {
 impl VolumeId {
     /// The volume id of inodes that are in no volume.
     pub const NONE: Self = Self(0);
-    const JOB: u64 = 1 << 63;
-    const JOB_BITS: u32 = 40;
+    const JOB_VOLUME_FLAG: u64 = 1 << 63;
+    const JOB_NUMBER_BITS: u32 = 40;
 
-    /// The volume of a job.
+    /// Builds the volume id of a job from the job's owner and number.
     pub const fn of_job(owner: UserId, job: u64) -> Self {
-        Self(Self::JOB | (owner.0 as u64) << Self::JOB_BITS | job & ((1 << Self::JOB_BITS) - 1))
+        Self(
+            Self::JOB_VOLUME_FLAG
+                | (owner.0 as u64) << Self::JOB_NUMBER_BITS
+                | job & ((1 << Self::JOB_NUMBER_BITS) - 1),
+        )
     }
     /// A pseudo volume for all jobs of a user together. No inode is in it.
     pub const fn of_jobs(owner: UserId) -> Self {
@@ -150,24 +154,26 @@ impl VolumeId {
     pub fn is_job(self) -> bool {
         self.job_owner().is_some_and(|owner| self != Self::of_jobs(owner))
     }
-    /// The job's owner; `None`: this is no job.
+    /// Returns the owner of the job that this volume id stands for. `None`: the volume belongs to
+    /// no job.
     pub fn job_owner(self) -> Option<UserId> {
-        (self.0 & Self::JOB != 0).then_some(UserId(((self.0 ^ Self::JOB) >> Self::JOB_BITS) as u32))
+        (self.0 & Self::JOB_VOLUME_FLAG != 0)
+            .then_some(UserId(((self.0 ^ Self::JOB_VOLUME_FLAG) >> Self::JOB_NUMBER_BITS) as u32))
     }
 }
 
 impl InodeId {
     /// The root directory of the name space.
     pub const ROOT: InodeId = InodeId(1);
-    /// Bits of the counter.
+    /// Number of bits of an inode id that hold the counter.
     pub const COUNTER_BITS: u32 = 36;
-    /// Bits of the incarnation.
+    /// Number of bits of an inode id that hold the cluster's incarnation.
     pub const INCARNATION_BITS: u32 = 16;
-    /// Bits of the origin (see [`Self::origin`]).
+    /// Number of bits of an inode id that hold the pool and the metadata shard ([`Self::origin`]).
     const ORIGIN_BITS: u32 = 12;
-    /// The fixed-size fields of an inode's number: the origin, and the bit length of the
-    /// incarnation.
-    const FIXED_BITS: u32 = Self::ORIGIN_BITS + 4;
+    /// Number of bits at fixed positions in `st_ino` ([`Self::number`]): the pool, the metadata
+    /// shard, and the bit length of the incarnation.
+    const ST_INO_FIXED_BITS: u32 = Self::ORIGIN_BITS + 4;
 
     /// Builds an id; `origin` is taken modulo 4096, `counter` must fit 36 bits.
     pub const fn new(origin: u16, incarnation: Incarnation, counter: u64) -> Self {
@@ -183,7 +189,8 @@ impl InodeId {
     pub const fn origin(self) -> u16 {
         (self.0 >> (Self::COUNTER_BITS + Self::INCARNATION_BITS)) as u16
     }
-    /// The same id with another origin.
+    /// Returns the same inode id with other upper 12 bits, which name the pool and the metadata
+    /// shard.
     #[must_use]
     pub const fn with_origin(self, origin: u16) -> Self {
         let shift = Self::COUNTER_BITS + Self::INCARNATION_BITS;
@@ -194,14 +201,15 @@ impl InodeId {
     pub const fn pool(self) -> u16 {
         self.origin() >> 8
     }
-    /// The incarnation of the cluster that created the inode; 0 for the root.
+    /// The incarnation of the cluster that created the inode; 0 for the root directory.
     pub const fn incarnation(self) -> u64 {
         self.0 >> Self::COUNTER_BITS & ((1 << Self::INCARNATION_BITS) - 1)
     }
 
-    /// The counter of an incarnation stays below this, so that [`Self::number`] fits into 64 bits.
+    /// Returns the exclusive upper limit of the inode counter in this incarnation. Below the limit,
+    /// [`Self::number`] fits into 64 bits.
     pub const fn counter_end(incarnation: Incarnation) -> u64 {
-        let free_bits = u64::BITS - Self::FIXED_BITS - significant(incarnation.0 as u64);
+        let free_bits = u64::BITS - Self::ST_INO_FIXED_BITS - significant_bits(incarnation.0 as u64);
         1 << if free_bits < Self::COUNTER_BITS { free_bits } else { Self::COUNTER_BITS }
     }
 
@@ -217,18 +225,20 @@ impl InodeId {
             return Self::ROOT.0;
         }
         let counter = self.0 & ((1 << Self::COUNTER_BITS) - 1);
-        let bits = significant(self.incarnation());
+        let bits = significant_bits(self.incarnation());
         let upper = (counter << bits | self.incarnation()) << 4 | (bits - 1) as u64;
         upper << Self::ORIGIN_BITS | self.origin() as u64
     }
 
     /// The other inode numbers that [`Self::of_number`] maps to this id. They store the incarnation
-    /// in more bits than it needs, or have bits above the counter. The root has no other numbers.
+    /// in more bits than it needs, or have bits above the counter. The root directory has no other
+    /// numbers.
     pub fn other_numbers(self) -> impl Iterator<Item = u64> {
         let counter = self.0 & ((1 << Self::COUNTER_BITS) - 1);
-        let lengths = significant(self.incarnation())..=Self::INCARNATION_BITS;
+        let lengths = significant_bits(self.incarnation())..=Self::INCARNATION_BITS;
         let numbers = lengths.flat_map(move |bits| {
-            let spare = (u64::BITS - Self::FIXED_BITS - Self::COUNTER_BITS).saturating_sub(bits);
+            let spare =
+                (u64::BITS - Self::ST_INO_FIXED_BITS - Self::COUNTER_BITS).saturating_sub(bits);
             (0..1 << spare).map(move |above: u64| {
                 let upper = (above << Self::COUNTER_BITS | counter) << bits | self.incarnation();
                 (upper << 4 | u64::from(bits - 1)) << Self::ORIGIN_BITS | u64::from(self.origin())
@@ -239,13 +249,14 @@ impl InodeId {
         })
     }
 
-    /// The id with this number. If no id has it, an arbitrary id.
+    /// Converts an `st_ino` number back into the inode id: the reverse of [`Self::number`]. An
+    /// invalid number gives an arbitrary id.
     pub const fn of_number(number: u64) -> Self {
         if number == Self::ROOT.0 {
             return Self::ROOT;
         }
         let bits = (number >> Self::ORIGIN_BITS & 0xf) as u32 + 1;
-        let upper = number >> Self::FIXED_BITS;
+        let upper = number >> Self::ST_INO_FIXED_BITS;
         let counter = upper >> bits & ((1 << Self::COUNTER_BITS) - 1);
         let incarnation = Incarnation((upper & ((1 << bits) - 1)) as u16);
         let origin = number & ((1 << Self::ORIGIN_BITS) - 1);
@@ -254,12 +265,12 @@ impl InodeId {
 }
 
 /// Bits of a number without leading zeros; at least one.
-const fn significant(n: u64) -> u32 {
+const fn significant_bits(n: u64) -> u32 {
     if n == 0 { 1 } else { u64::BITS - n.leading_zeros() }
 }
 
 impl Generation {
-    /// The next generation. After the last one comes the last one again, never a lower one.
+    /// Returns the next generation. Saturates at the maximum, so that a generation never decreases.
     pub const fn next(self) -> Self {
         Self(self.0.saturating_add(1))
     }
@@ -296,7 +307,7 @@ impl StripeIndex {
 }
 
 /// SplitMix64's finaliser (Steele, Lea, Flood: "Fast splittable pseudorandom number generators").
-const fn mix(mut z: u64) -> u64 {
+const fn splitmix64(mut z: u64) -> u64 {
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     z ^ (z >> 31)
@@ -312,43 +323,45 @@ const fn mix(mut z: u64) -> u64 {
 pub struct PgCount(u16);
 
 impl PgCount {
-    /// Pools of a cluster that has several.
+    /// Number of pools in a cluster that has several pools.
     pub const POOLS: u16 = 16;
-    /// The pool of latency-sensitive jobs. Memory nodes hold no other (PROTOCOL R92).
+    /// The pool of placement groups for latency-sensitive jobs. Memory nodes hold groups of no
+    /// other pool (PROTOCOL R92).
     pub const MEMORY_POOL: u16 = Self::POOLS - 1;
-    /// Most groups in a pool if there are several pools.
+    /// Maximum number of placement groups per pool, in a cluster with several pools.
     pub const PER_POOL_MAX: u16 = 256;
-    const POOLED: u16 = 1 << 15;
+    const HAS_POOLS_FLAG: u16 = 1 << 15;
 
     /// The count for a new cluster with `groups` per pool. The cluster gets several pools if
     /// `groups` is at most [`Self::PER_POOL_MAX`], and otherwise one pool.
     pub const fn new(groups: u16) -> Self {
         match groups {
-            1..=Self::PER_POOL_MAX => Self(groups | Self::POOLED),
-            _ => Self(groups & !Self::POOLED),
+            1..=Self::PER_POOL_MAX => Self(groups | Self::HAS_POOLS_FLAG),
+            _ => Self(groups & !Self::HAS_POOLS_FLAG),
         }
     }
-    /// The count from its stored form; `None` if that is invalid.
+    /// Decodes the 16 bits that the superblock and the cluster map store. `None`: the value is
+    /// invalid.
     pub const fn of_raw(raw: u16) -> Option<Self> {
-        match raw & !Self::POOLED {
+        match raw & !Self::HAS_POOLS_FLAG {
             1..=Self::PER_POOL_MAX => Some(Self(raw)),
-            _ if raw & Self::POOLED == 0 => Some(Self(raw)),
+            _ if raw & Self::HAS_POOLS_FLAG == 0 => Some(Self(raw)),
             _ => None,
         }
     }
-    /// The stored form.
+    /// Returns the 16 bits that the superblock and the cluster map store.
     pub const fn raw(self) -> u16 {
         self.0
     }
     /// Whether the cluster has several pools, and inode ids name them.
     pub const fn is_pooled(self) -> bool {
-        self.0 & Self::POOLED != 0
+        self.0 & Self::HAS_POOLS_FLAG != 0
     }
-    /// Groups among which the files of one pool are distributed.
+    /// Number of placement groups in each pool.
     pub const fn per_pool(self) -> u16 {
-        self.0 & !Self::POOLED
+        self.0 & !Self::HAS_POOLS_FLAG
     }
-    /// Groups of all pools; group ids are below it.
+    /// Number of placement groups in all pools together. All group ids are below this number.
     pub const fn total(self) -> u16 {
         let pools = if self.is_pooled() { Self::POOLS } else { 1 };
         self.per_pool().saturating_mul(pools)
@@ -359,29 +372,29 @@ impl PgCount {
     }
 }
 
-/// One pool with this many groups, 32,767 at most.
+/// Builds the count for a cluster with a single pool of this many placement groups, at most 32,767.
 impl From<u16> for PgCount {
     fn from(groups: u16) -> Self {
-        Self(groups.min(!Self::POOLED))
+        Self(groups.min(!Self::HAS_POOLS_FLAG))
     }
 }
 
 /// How many copies a pool's data has, and how many of them a write needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Copies {
-    /// In-sync members that a group should have.
+    /// In-sync members that a placement group should have.
     pub replicas: u8,
-    /// With fewer in-sync members, writes wait (R42).
+    /// Minimum number of in-sync members for writes. With fewer members, writes wait (R42).
     pub min_in_sync: u8,
 }
 
 impl Copies {
-    /// Most copies that a pool can ask for.
+    /// Maximum number of copies that a pool's data can have.
     pub const REPLICAS_MAX: u8 = 5;
 
-    /// The pool whose files have these copies. Each valid pair has its own pool, so that no table
-    /// is needed. `None`: `min_in_sync` is zero, above `replicas` or above four, or `replicas` is
-    /// above [`Self::REPLICAS_MAX`].
+    /// Returns the pool for files with this replication setting. Each valid setting has its own
+    /// fixed pool, so that no table is needed. `None`: `min_in_sync` is zero, above `replicas` or
+    /// above four, or `replicas` is above [`Self::REPLICAS_MAX`].
     pub const fn pool(self) -> Option<u16> {
         let (replicas, least) = (self.replicas as u16, self.min_in_sync as u16);
         if least == 0 || least > replicas || self.replicas > Self::REPLICAS_MAX {
@@ -393,8 +406,8 @@ impl Copies {
         }
     }
 
-    /// The copies of a pool. `None` for pool 0, which uses the cluster's own setting
-    /// (`--replicas`), and for numbers that are no pool.
+    /// Returns the replication setting of a pool. `None` for pool 0, which uses the cluster's
+    /// default (`--replicas`), and for invalid pool numbers.
     pub fn of_pool(pool: u16) -> Option<Self> {
         if pool == PgCount::MEMORY_POOL {
             return Some(Self { replicas: 1, min_in_sync: 1 });
@@ -411,7 +424,8 @@ impl PgId {
     /// function is part of the format: after a change of it, stored data isn't found.
     pub fn of(inode: InodeId, stripe: StripeIndex, count: impl Into<PgCount>) -> Self {
         let count = count.into();
-        let h = mix(mix(inode.0.wrapping_add(0x9e37_79b9_7f4a_7c15)) ^ stripe.0 as u64);
+        let h =
+            splitmix64(splitmix64(inode.0.wrapping_add(0x9e37_79b9_7f4a_7c15)) ^ stripe.0 as u64);
         let within = (h % count.per_pool() as u64) as u16;
         Self(count.pool_of(inode) * count.per_pool() + within)
     }
@@ -421,8 +435,8 @@ impl PgId {
     }
 }
 
-/// A request of a client, as log lines and errors of all servers and clients name it:
-/// `SESSION-SEQUENCE`. A session counts its writes and its changes of metadata separately.
+/// Identifies a client's request in the logs and errors of all servers and clients, as
+/// `SESSION-SEQUENCE`. A session numbers its writes and its metadata changes separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestId(pub SessionId, pub Sequence);
 
@@ -430,7 +444,8 @@ impl RequestId {
     /// The target of the log lines that follow each request: `EBB_LOG=request=debug`.
     pub const LOG: &str = "request";
 
-    /// Reads and queries have no sequence number, so their id is `SESSION-0`.
+    /// Returns the request id of a read or a query. These have no sequence number, so the id is
+    /// `SESSION-0`.
     pub fn of_read(session: SessionId) -> Self {
         Self(session, Sequence(0))
     }

@@ -25,18 +25,18 @@ pub enum NodeState {
     Joining,
     /// May hold placement groups.
     Active,
-    /// The node's groups are being moved away.
+    /// The node's placement groups are being moved away.
     Draining,
-    /// The node acknowledged an epoch without groups, and reported no dirty data and no pins. It
-    /// never returns.
+    /// The node has left the cluster for good. Before that, it acknowledged a cluster map in which
+    /// it has no placement group, and reported no dirty data and no pins.
     Gone,
-    /// The node was told to stop. Its groups are moved away, even if the cluster then has too few
-    /// nodes (PROTOCOL R136).
+    /// The node was told to stop. Its placement groups are moved away, even if the cluster then has
+    /// too few nodes (PROTOCOL R136).
     Leaving,
 }
 
 impl NodeState {
-    /// Whether the node's groups are being moved away.
+    /// Whether the node's placement groups are being moved away.
     pub const fn drains(self) -> bool {
         matches!(self, Self::Draining | Self::Leaving)
     }
@@ -55,17 +55,17 @@ impl NodeState {
     serde::Deserialize,
 )]
 pub struct NodeInfo {
-    /// The node.
+    /// The data node.
     pub id: NodeId,
-    /// Random identity of its store; a wiped disk gets a new one.
+    /// The random identity of the node's store. A wiped disk gets a new identity.
     pub store: u128,
-    /// Its state.
+    /// Whether the node is joining, active or leaving.
     pub state: NodeState,
     /// Host name or address clients connect to.
     pub host: String,
     /// One port per core.
     pub ports: Vec<u16>,
-    /// Bytes of its device that may hold chunks.
+    /// Bytes of the node's device that may hold chunks.
     pub capacity_bytes: u64,
 }
 
@@ -73,21 +73,23 @@ pub struct NodeInfo {
 /// never changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Medium {
-    /// The data survives a reboot.
+    /// The node stores data on a device, so the data survives a reboot.
     Device,
-    /// The data is lost with a reboot. Such a node has only files of jobs (PROTOCOL R92).
+    /// The node keeps data in memory, so a reboot loses the data. A memory node holds only files of
+    /// jobs (PROTOCOL R92).
     Memory,
 }
 
 impl Medium {
-    /// The upper half of the identity of a store in memory.
-    const MARK: u128 = u64::from_be_bytes(*b"inmemory") as u128;
+    /// The upper 64 bits of the identity of every store in memory. They distinguish memory nodes
+    /// from nodes with devices.
+    const MEMORY_STORE_ID_PREFIX: u128 = u64::from_be_bytes(*b"inmemory") as u128;
 
-    /// The identity of a new store, from 128 random bits.
+    /// Builds the identity of a new store on this medium from 128 random bits.
     pub const fn new_store(self, random: u128) -> u128 {
         match self {
             Self::Device => random,
-            Self::Memory => Self::MARK << 64 | random as u64 as u128,
+            Self::Memory => Self::MEMORY_STORE_ID_PREFIX << 64 | random as u64 as u128,
         }
     }
 }
@@ -95,7 +97,11 @@ impl Medium {
 impl NodeInfo {
     /// Where the node keeps its data.
     pub const fn medium(&self) -> Medium {
-        if self.store >> 64 == Medium::MARK { Medium::Memory } else { Medium::Device }
+        if self.store >> 64 == Medium::MEMORY_STORE_ID_PREFIX {
+            Medium::Memory
+        } else {
+            Medium::Device
+        }
     }
 }
 
@@ -116,9 +122,9 @@ impl NodeInfo {
     serde::Deserialize,
 )]
 pub struct CoreRef {
-    /// The node.
+    /// The data node.
     pub node: NodeId,
-    /// The core on it.
+    /// The core's index on the node.
     pub core: CoreId,
 }
 
@@ -136,37 +142,38 @@ pub struct CoreRef {
     serde::Deserialize,
 )]
 pub struct PgEntry {
-    /// Grows with every change of the group's members.
+    /// The placement group's epoch, which grows with every change of the members.
     pub epoch: PgEpoch,
-    /// The in-sync members in order; the first is the primary. Empty: the group has no member
-    /// (after `ebb scale 0`).
+    /// The in-sync members in order; the first is the primary. Empty: the placement group has no
+    /// member (after `ebb scale 0`).
     pub members: Vec<CoreRef>,
     /// Cores that are becoming members: they get every mutation, but don't count as in-sync yet
     /// (R47).
     pub syncing: Vec<CoreRef>,
-    /// The map version in which the current primary took over. It refuses grants that were issued
-    /// under an older one.
+    /// The version of the cluster map in which the current primary took over. The primary refuses
+    /// grants that were issued under an older version.
     pub since_map_version: MapVersion,
-    /// The group is moving to other members: its primary refuses writes.
+    /// The placement group is moving to other members: its primary refuses writes.
     pub moving: bool,
-    /// The last epoch in which the group got a new primary that lacks the deduplication windows
-    /// (PROTOCOL R24, R27). For an unanswered write of an older epoch, it is unknown whether it was
-    /// applied.
+    /// The last epoch in which the placement group got a primary that lacks the earlier write
+    /// deduplication entries (PROTOCOL R24, R27). That primary can't tell whether an unanswered
+    /// write of an older epoch was applied.
     pub windows_since: PgEpoch,
-    /// With fewer in-sync members, writes are refused with `Busy` (R42). 0 and 1 have no effect.
+    /// Minimum number of in-sync members for writes. With fewer members, writes are refused with
+    /// `Busy` (R42). The values 0 and 1 have no effect.
     pub min_in_sync: u8,
 }
 
 impl PgEntry {
-    /// The core that serves the group.
+    /// The core that serves the placement group.
     pub fn primary(&self) -> Option<CoreRef> {
         self.members.first().copied()
     }
-    /// All cores that have data of the group: the in-sync members, then the syncing ones.
+    /// All cores that have data of the placement group: the in-sync members, then the syncing ones.
     pub fn holders(&self) -> impl Iterator<Item = CoreRef> {
         self.members.iter().chain(&self.syncing).copied()
     }
-    /// Whether the group has another member beside the primary, in-sync or syncing.
+    /// Whether the placement group has another member beside the primary, in-sync or syncing.
     pub fn has_backups(&self) -> bool {
         self.members.len() + self.syncing.len() > 1
     }
@@ -186,15 +193,16 @@ impl PgEntry {
     serde::Deserialize,
 )]
 pub struct ClusterMap {
-    /// Grows with every change.
+    /// The cluster map's version, which grows with every change.
     pub version: MapVersion,
-    /// The cluster.
+    /// The cluster's id.
     pub cluster: ClusterId,
     /// How often the cluster was started.
     pub incarnation: Incarnation,
-    /// All nodes that are not gone.
+    /// All data nodes of the cluster, without those that have left for good.
     pub nodes: Vec<NodeInfo>,
-    /// Groups of each pool. 0: there is one pool with all groups. Fixed at format time.
+    /// Number of placement groups in each pool, fixed when the cluster is formatted. 0: one pool
+    /// has all groups.
     pub per_pool: u16,
     /// The placement groups, pool by pool, up to the last pool that a directory asked for. Unused
     /// pools in between have groups without members, which [`Self::groups`] skips.
@@ -202,16 +210,17 @@ pub struct ClusterMap {
 }
 
 impl ClusterMap {
-    /// How files are distributed over groups.
+    /// Returns the number of placement groups and pools, which determines the group of each stripe.
     pub fn pg_count(&self) -> PgCount {
         match self.per_pool {
             1..=PgCount::PER_POOL_MAX => PgCount::new(self.per_pool),
-            // Limits the count if a peer sends a map with more groups than ids exist.
+            // Limits the count if a peer sends a cluster map with more placement groups than ids
+            // exist.
             _ => PgCount::from(u16::try_from(self.pgs.len()).unwrap_or(u16::MAX)),
         }
     }
-    /// The group of a chunk. `None` before the cluster is formatted, and if the map is older than
-    /// the chunk's pool.
+    /// The placement group of a chunk. `None` before the cluster is formatted, and if the cluster
+    /// map is older than the chunk's pool.
     pub fn pg_of(&self, inode: InodeId, chunk: ChunkIndex) -> Option<(PgId, &PgEntry)> {
         if self.pgs.is_empty() {
             return None;
@@ -219,38 +228,41 @@ impl ClusterMap {
         let id = PgId::of_chunk(inode, chunk, self.pg_count());
         Some((id, self.pgs.get(usize::from(id.0))?))
     }
-    /// The group with this id, if its pool is in use.
+    /// The placement group with this id, if its pool is in use.
     pub fn group(&self, pg: PgId) -> Option<&PgEntry> {
-        self.pgs.get(usize::from(pg.0)).filter(|_| self.in_use(pg))
+        self.pgs.get(usize::from(pg.0)).filter(|_| self.is_pool_in_use(pg))
     }
-    /// The groups of all pools in use.
+    /// The placement groups of all pools in use.
     pub fn groups(&self) -> impl Iterator<Item = (PgId, &PgEntry)> {
         let all = self.pgs.iter().take(usize::from(u16::MAX)).enumerate();
-        all.map(|(i, entry)| (PgId(i as u16), entry)).filter(|(pg, _)| self.in_use(*pg))
+        all.map(|(i, entry)| (PgId(i as u16), entry)).filter(|(pg, _)| self.is_pool_in_use(*pg))
     }
-    /// The copies that the group's pool asks for; `None`: the cluster's own setting applies.
+    /// Returns the replication setting of the placement group's pool. `None`: the cluster's default
+    /// applies.
     pub fn copies(&self, pg: PgId) -> Option<Copies> {
         match (pg.0.checked_div(self.per_pool)?, self.group(pg).map(|e| e.min_in_sync)) {
-            // Before wire version 21 this pool stood for five copies. Such a cluster keeps them.
+            // Before wire version 21, the number of today's memory pool meant five copies. A
+            // cluster from that time keeps its five copies.
             (PgCount::MEMORY_POOL, Some(5)) => Some(Copies { replicas: 5, min_in_sync: 5 }),
             (pool, _) => Copies::of_pool(pool),
         }
     }
-    /// Whether a memory node may hold the group. Other nodes may hold any group.
+    /// Whether a memory node may hold the placement group. Other nodes may hold any group.
     pub fn is_for_memory(&self, pg: PgId) -> bool {
         pg.0.checked_div(self.per_pool) == Some(PgCount::MEMORY_POOL) && self.replicas(pg, 0) == 1
     }
-    /// Whether this is a memory node.
+    /// Whether the node keeps its data in memory instead of on a device.
     pub fn is_in_memory(&self, node: NodeId) -> bool {
         self.node(node).is_some_and(|n| n.medium() == Medium::Memory)
     }
-    /// In-sync members that a group should have: the number that its pool asks for, or else `own`,
-    /// the cluster's setting.
+    /// Returns the number of in-sync members that a placement group should have: the setting of the
+    /// group's pool, or else the cluster's default `own`.
     pub fn replicas(&self, pg: PgId, own: u8) -> u8 {
         self.copies(pg).map_or(own, |copies| copies.replicas)
     }
-    /// Whether the group's pool is in use. Groups of a pool that was opened have `min_in_sync` set.
-    fn in_use(&self, pg: PgId) -> bool {
+    /// Whether the placement group's pool is in use. Groups of a pool that was opened have
+    /// `min_in_sync` set.
+    fn is_pool_in_use(&self, pg: PgId) -> bool {
         let asked = |e: &PgEntry| e.min_in_sync > 0;
         self.per_pool == 0
             || pg.0 < self.per_pool
@@ -265,7 +277,7 @@ impl ClusterMap {
         let node = self.node(core.node)?;
         Some((&node.host, *node.ports.get(usize::from(core.core.0))?))
     }
-    /// Groups of which the node is a member, in-sync or syncing.
+    /// Placement groups of which the node is a member, in-sync or syncing.
     pub fn groups_of(&self, node: NodeId) -> impl Iterator<Item = (PgId, &PgEntry)> {
         self.pgs
             .iter()
@@ -274,7 +286,7 @@ impl ClusterMap {
             .filter(move |(_, pg)| pg.holders().any(|m| m.node == node))
             .map(|(i, pg)| (PgId(i as u16), pg))
     }
-    /// The groups whose in-sync members are all on this node.
+    /// The placement groups whose in-sync members are all on this node.
     pub fn only_on(&self, node: NodeId) -> impl Iterator<Item = (PgId, &PgEntry)> {
         let alone =
             move |pg: &PgEntry| !pg.members.is_empty() && pg.members.iter().all(|m| m.node == node);

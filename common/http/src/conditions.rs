@@ -10,14 +10,15 @@ use s3s::{
 };
 use time::OffsetDateTime;
 
-fn matches(condition: &ETagCondition, etag: &str) -> bool {
+fn etag_matches(condition: &ETagCondition, etag: &str) -> bool {
     match condition {
         ETagCondition::Any => true,
         ETagCondition::ETag(wanted) => wanted.value() == etag,
     }
 }
 
-/// For PUT, Complete, DELETE and the destination of a Copy. `current` is the object's etag.
+/// Checks If-Match and If-None-Match for a PUT, a CompleteMultipartUpload, a DELETE or the
+/// destination of a copy. `current` is the existing object's etag, if there is an object.
 pub fn check_write(
     current: Option<&str>,
     if_match: Option<&ETagCondition>,
@@ -26,12 +27,14 @@ pub fn check_write(
     if let Some(wanted) = if_match {
         match current {
             None => return Err(s3_error!(NoSuchKey, "If-Match on a key that does not exist")),
-            Some(etag) if !matches(wanted, etag) => return Err(precondition_failed("If-Match")),
+            Some(etag) if !etag_matches(wanted, etag) => {
+                return Err(precondition_failed("If-Match"));
+            }
             Some(_) => {}
         }
     }
     if let (Some(unwanted), Some(etag)) = (if_none_match, current)
-        && matches(unwanted, etag)
+        && etag_matches(unwanted, etag)
     {
         return Err(precondition_failed("If-None-Match"));
     }
@@ -48,21 +51,22 @@ pub struct ReadConditions<'a> {
 }
 
 impl ReadConditions<'_> {
-    /// `stale` is the error for a failed If-None-Match or If-Modified-Since: 304 for a read, 412
-    /// for a copy. The order of precedence is that of RFC 9110.
+    /// Checks the conditions against an object's etag and modification time, in the order of RFC
+    /// 9110. `stale` is the error for a failed If-None-Match or If-Modified-Since: 304 for a read,
+    /// 412 for a copy.
     pub fn check(&self, etag: &str, modified_ns: i64, stale: S3ErrorCode) -> S3Result<()> {
-        // HTTP dates have whole seconds.
+        // Compares whole seconds, because HTTP dates have no fractions.
         let modified = modified_ns.div_euclid(1_000_000_000);
         let seconds = |t: &Timestamp| OffsetDateTime::from(t.clone()).unix_timestamp();
         if let Some(wanted) = self.if_match {
-            if !matches(wanted, etag) {
+            if !etag_matches(wanted, etag) {
                 return Err(precondition_failed("If-Match"));
             }
         } else if self.if_unmodified_since.is_some_and(|t| modified > seconds(t)) {
             return Err(precondition_failed("If-Unmodified-Since"));
         }
         let is_unmodified = match self.if_none_match {
-            Some(unwanted) => matches(unwanted, etag),
+            Some(unwanted) => etag_matches(unwanted, etag),
             None => self.if_modified_since.is_some_and(|t| modified <= seconds(t)),
         };
         if is_unmodified {

@@ -15,21 +15,22 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// The attributes of a file: names and values, in the order of the names.
 pub type Xattrs = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// Maximum length of a name, as in Linux.
+/// Maximum length of an extended attribute's name in bytes, as in Linux.
 pub const XATTR_NAME_BYTES_MAX: usize = 255;
-/// Maximum length of a value, as in Linux. All attributes of a file together have less room:
-/// [`XATTRS_TEXT_BYTES_MAX`].
+/// Maximum length of an extended attribute's value in bytes, as in Linux. The limit for all
+/// attributes of a file together is lower: [`XATTRS_TEXT_BYTES_MAX`].
 pub const XATTR_VALUE_BYTES_MAX: usize = 64 << 10;
 /// Maximum length of the text of a file's attributes. The longest metadata of an object, with this
 /// text and the names of the headers, stays below S3's limit of 2,048 bytes.
 pub const XATTRS_TEXT_BYTES_MAX: usize = 1_500;
 
-/// On a directory: how many copies the data of files made there has, in place of the cluster's
-/// number. `3`, or `3/2` if writes need two in-sync copies of the three.
+/// The directory attribute that sets the number of copies for the data of files created in the
+/// directory, in place of the cluster's default. Example values: `3`, or `3/2` if writes need two
+/// of the three copies in sync.
 pub const REPLICAS: &[u8] = b"user.ebb.replicas";
 
-/// The copies that a value of [`REPLICAS`] sets: one to five, and how many of them must be in-sync.
-/// `None`: invalid.
+/// Parses a value of [`REPLICAS`]: one to five copies, and how many copies must be in sync. `None`:
+/// the value is invalid.
 pub fn copies_of_text(value: &[u8]) -> Option<Copies> {
     let (replicas, least) = match value {
         [replicas] => (replicas, &b'1'),
@@ -41,7 +42,7 @@ pub fn copies_of_text(value: &[u8]) -> Option<Copies> {
     copies.pool().map(|_| copies)
 }
 
-/// The value of [`REPLICAS`] for these copies.
+/// Formats a number of copies as a value of [`REPLICAS`].
 pub fn copies_text(copies: Copies) -> String {
     match copies {
         Copies { replicas, min_in_sync: 1 } => replicas.to_string(),
@@ -49,16 +50,16 @@ pub fn copies_text(copies: Copies) -> String {
     }
 }
 
-/// The copies that a directory's attributes set for files made there.
+/// Returns the number of copies that a directory's attribute [`REPLICAS`] sets for new files.
 pub fn copies_of(xattrs: &Xattrs) -> Option<Copies> {
     let (_, value) = xattrs.iter().find(|(name, _)| name == REPLICAS)?;
-    // A bucket may have `5/5` from an earlier version, which allowed it.
+    // An earlier version allowed `5/5`, so a bucket may still have that value. It is read as `5/4`.
     copies_of_text(if value == b"5/5" { b"5/4" } else { value })
 }
 
-/// In earlier versions this attribute set a quota. It is refused now, so that no script relies on
-/// it.
-const QUOTA: &[u8] = b"trusted.ebb.quota";
+/// The attribute that set a quota in earlier versions. Setting it is refused now, so that no script
+/// relies on a quota that isn't enforced.
+const OBSOLETE_QUOTA_XATTR: &[u8] = b"trusted.ebb.quota";
 
 /// Whether a token needs an operator's rights to change this attribute (docs/change/PROTOCOL.md,
 /// R120). [`REPLICAS`] and [`OUTSIDE`] need them because they consume shared resources: space on
@@ -67,11 +68,13 @@ pub fn is_for_operators(name: &[u8]) -> bool {
     name.starts_with(b"trusted.") || name == REPLICAS || name == OUTSIDE
 }
 
-/// On a directory: how long clients may see the old state of objects below it that others changed
-/// in the bucket. `30s`; `open`: each open asks S3; `never`: S3 isn't asked again.
+/// The directory attribute that limits how long clients may see the old state of an object that
+/// another program changed in the bucket. Values: a duration such as `30s`, `open` (each open asks
+/// S3), or `never` (S3 isn't asked again).
 pub const OUTSIDE: &[u8] = b"user.ebb.outside";
 
-/// The value of [`OUTSIDE`] in milliseconds; 0: `open`; `u64::MAX`: `never`. `None`: invalid.
+/// Parses a value of [`OUTSIDE`] into milliseconds: 0 for `open`, `u64::MAX` for `never`. `None`:
+/// the value is invalid.
 pub fn outside_ms_of_text(value: &[u8]) -> Option<u64> {
     match value {
         b"open" => Some(0),
@@ -83,14 +86,14 @@ pub fn outside_ms_of_text(value: &[u8]) -> Option<u64> {
     }
 }
 
-/// The value that a directory's attributes set.
+/// Returns the value of [`OUTSIDE`] in a directory's attributes, in milliseconds.
 pub fn outside_ms_of(xattrs: &Xattrs) -> Option<u64> {
     let (_, value) = xattrs.iter().find(|(name, _)| name == OUTSIDE)?;
     outside_ms_of_text(value)
 }
 
-/// On a directory: `true` if the size and time in S3's listing are enough for everything below it.
-/// Then `stat` and an open for reading send no HEAD.
+/// The directory attribute that says whether the size and time in S3's listing are enough for all
+/// files below the directory. If it is `true`, `stat` and an open for reading send no HEAD.
 pub const LISTING_IS_ENOUGH: &[u8] = b"user.ebb.listing_is_enough";
 
 fn bool_of_text(value: &[u8]) -> Option<bool> {
@@ -103,8 +106,9 @@ pub fn listing_is_enough_of(xattrs: &Xattrs) -> Option<bool> {
     bool_of_text(value)
 }
 
-/// On a directory: `through` if calls that change files below it return only when the bucket has
-/// the change. `back` ends that for a directory further down.
+/// The directory attribute that selects write-through. With `through`, calls that change files
+/// below the directory return only when the bucket has the change. `back` on a subdirectory
+/// restores write-back there.
 pub const DURABILITY: &[u8] = b"user.ebb.durability";
 
 fn is_write_through_of_text(value: &[u8]) -> Option<bool> {
@@ -124,7 +128,7 @@ pub fn is_write_through_of(xattrs: &Xattrs) -> Option<bool> {
 /// Condition for setting an attribute.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum XattrMode {
-    /// None: replaces an old value.
+    /// No condition: the attribute is created, or its value is replaced.
     Any,
     /// XATTR_CREATE: the attribute must not exist.
     Create,
@@ -168,7 +172,7 @@ pub fn change(
                 .into(),
         ));
     }
-    if name == QUOTA && value.is_some() {
+    if name == OBSOLETE_QUOTA_XATTR && value.is_some() {
         return Err(FsError::Invalid("a quota belongs to a volume: see `ebb volume`".into()));
     }
     if name == OUTSIDE && value.is_some_and(|v| outside_ms_of_text(v).is_none()) {
@@ -203,32 +207,33 @@ pub fn change(
     Ok(())
 }
 
-/// Bytes of [`text`].
+/// Returns the length in bytes of the text that [`text`] would produce.
 pub fn text_bytes(xattrs: &Xattrs) -> usize {
-    let items: usize = xattrs.iter().map(|(name, value)| item_bytes(name, value) + 1).sum();
+    let items: usize = xattrs.iter().map(|(name, value)| encoded_xattr_len(name, value) + 1).sum();
     items.saturating_sub(1)
 }
 
-/// The text of a file's attributes.
+/// Encodes a file's extended attributes in the text form that is stored in S3 metadata and dumps.
 pub fn text(xattrs: &Xattrs) -> String {
     let mut text = String::with_capacity(text_bytes(xattrs));
     for (name, value) in xattrs {
         if !text.is_empty() {
             text.push(',');
         }
-        push_plain(&mut text, name);
+        push_escaped(&mut text, name);
         if is_shorter_in_base64(value) {
             text.push(':');
             BASE64.encode_string(value, &mut text);
         } else {
             text.push('=');
-            push_plain(&mut text, value);
+            push_escaped(&mut text, value);
         }
     }
     text
 }
 
-/// Parses the text form. `None`: it isn't valid, or is longer than Ebbtide's texts may be.
+/// Parses the text form of extended attributes. `None`: the text is invalid, or longer than
+/// [`XATTRS_TEXT_BYTES_MAX`].
 pub fn of_text(text: &str) -> Option<Xattrs> {
     if text.len() > XATTRS_TEXT_BYTES_MAX {
         return None;
@@ -236,10 +241,10 @@ pub fn of_text(text: &str) -> Option<Xattrs> {
     let mut xattrs = Xattrs::new();
     for item in text.split(',').filter(|_| !text.is_empty()) {
         let at = item.find(['=', ':'])?;
-        let (name, value) = (plain(&item[..at])?, &item[at + 1..]);
+        let (name, value) = (unescape(&item[..at])?, &item[at + 1..]);
         let value = match item.as_bytes()[at] {
             b':' => BASE64.decode(value).ok()?,
-            _ => plain(value)?,
+            _ => unescape(value)?,
         };
         check_name(&name).ok()?;
         xattrs.push((name, value));
@@ -249,29 +254,29 @@ pub fn of_text(text: &str) -> Option<Xattrs> {
     is_unique.then_some(xattrs)
 }
 
-fn is_plain(byte: u8) -> bool {
+fn needs_no_escape(byte: u8) -> bool {
     byte.is_ascii_graphic() && !b"%,=:?\"\\".contains(&byte)
 }
 
-fn plain_bytes(bytes: &[u8]) -> usize {
-    bytes.iter().map(|&b| if is_plain(b) { 1 } else { 3 }).sum()
+fn escaped_len(bytes: &[u8]) -> usize {
+    bytes.iter().map(|&b| if needs_no_escape(b) { 1 } else { 3 }).sum()
 }
 
-fn base64_bytes(bytes: &[u8]) -> usize {
+fn base64_len(bytes: &[u8]) -> usize {
     (bytes.len() * 4).div_ceil(3)
 }
 
 fn is_shorter_in_base64(value: &[u8]) -> bool {
-    base64_bytes(value) < plain_bytes(value)
+    base64_len(value) < escaped_len(value)
 }
 
-fn item_bytes(name: &[u8], value: &[u8]) -> usize {
-    plain_bytes(name) + 1 + base64_bytes(value).min(plain_bytes(value))
+fn encoded_xattr_len(name: &[u8], value: &[u8]) -> usize {
+    escaped_len(name) + 1 + base64_len(value).min(escaped_len(value))
 }
 
-fn push_plain(text: &mut String, bytes: &[u8]) {
+fn push_escaped(text: &mut String, bytes: &[u8]) {
     for &byte in bytes {
-        if is_plain(byte) {
+        if needs_no_escape(byte) {
             text.push(char::from(byte));
         } else {
             text.push('%');
@@ -282,13 +287,13 @@ fn push_plain(text: &mut String, bytes: &[u8]) {
     }
 }
 
-fn plain(text: &str) -> Option<Vec<u8>> {
+fn unescape(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let Some((&byte, after)) = rest.split_first() {
         rest = after;
         if byte != b'%' {
-            is_plain(byte).then(|| bytes.push(byte))?;
+            needs_no_escape(byte).then(|| bytes.push(byte))?;
             continue;
         }
         let (two, after) = rest.split_at_checked(2)?;

@@ -5,7 +5,7 @@
 //! because only the caller knows which requests may be repeated.
 
 use crate::error::RpcError;
-use crate::frame::{Frame, READ_AHEAD_BYTES};
+use crate::frame::{CLIENT_READ_BUFFER_BYTES, Frame};
 use crate::handshake::{HandshakeError, Identity};
 use crate::socket::{ReadHalf, Socket};
 use crate::writer::FrameWriter;
@@ -25,25 +25,28 @@ use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, oneshot};
 use tokio_util::sync::CancellationToken;
 
-/// Limit of calls in flight on one connection. Further calls wait (I9).
-const IN_FLIGHT_MAX: usize = 256;
-/// This many of the calls in flight are reserved for metadata requests that renew a lease (R150).
-const RENEWALS_RESERVED: usize = 16;
+/// Maximum number of calls in flight on one connection. Further calls wait (I9).
+const CALLS_IN_FLIGHT_MAX: usize = 256;
+/// Number of a connection's calls in flight that are reserved for lease renewals, so that other
+/// metadata requests can't block those (R150).
+const CALLS_RESERVED_FOR_RENEWALS: usize = 16;
 
-/// With more calls in flight than this, several callers probably send at the same time.
-const CONCURRENT_CALLS_MIN: usize = 2;
+/// Number of calls in flight from which a new request is queued, so that it shares a system call
+/// with the requests of other callers.
+const CALLS_IN_FLIGHT_TO_BATCH_MIN: usize = 2;
 
-/// How often within its timeout a ping checks whether other bytes have arrived.
-const PING_CHECKS: u32 = 4;
+/// Number of times within a ping's timeout that the connection checks whether any bytes have
+/// arrived.
+const CHECKS_PER_PING_TIMEOUT: u32 = 4;
 
-/// A connection to one port.
+/// A client's connection to one server port. It carries many calls at once.
 #[derive(Clone)]
 pub struct Connection {
-    inner: Arc<Inner>,
+    inner: Arc<ConnectionState>,
 }
 
 /// A reference that does not keep the connection open.
-pub(crate) struct WeakConnection(std::sync::Weak<Inner>);
+pub(crate) struct WeakConnection(std::sync::Weak<ConnectionState>);
 
 impl WeakConnection {
     pub(crate) fn upgrade(&self) -> Option<Connection> {
@@ -51,37 +54,38 @@ impl WeakConnection {
     }
 }
 
-struct Inner {
+struct ConnectionState {
     address: String,
     cluster: ClusterId,
     is_encrypted: bool,
     writer: FrameWriter,
-    pending: Mutex<HashMap<u64, oneshot::Sender<Frame>>>,
-    next_id: AtomicU64,
-    /// Counts the bytes from the peer.
-    received: Arc<AtomicU64>,
-    closed: AtomicBool,
-    in_flight: Semaphore,
-    /// The permits of `in_flight` that are available to metadata requests other than renewals.
-    unreserved: Semaphore,
+    pending_calls: Mutex<HashMap<u64, oneshot::Sender<Frame>>>,
+    next_request_id: AtomicU64,
+    /// Number of bytes received from the peer so far.
+    received_bytes: Arc<AtomicU64>,
+    is_closed: AtomicBool,
+    call_permits: Semaphore,
+    /// Limits metadata requests other than lease renewals to fewer calls than `call_permits`
+    /// allows, so that a renewal can always be sent.
+    non_renewal_permits: Semaphore,
     stop: CancellationToken,
 }
 
-impl Drop for Inner {
+impl Drop for ConnectionState {
     fn drop(&mut self) {
         self.stop.cancel();
     }
 }
 
-impl Inner {
-    fn pending(&self) -> std::sync::MutexGuard<'_, HashMap<u64, oneshot::Sender<Frame>>> {
-        self.pending.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+impl ConnectionState {
+    fn pending_calls(&self) -> std::sync::MutexGuard<'_, HashMap<u64, oneshot::Sender<Frame>>> {
+        self.pending_calls.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     /// Fails every call in flight by dropping its sender, and refuses new calls.
     fn close(&self) {
-        self.closed.store(true, Ordering::Release);
-        self.pending().clear();
+        self.is_closed.store(true, Ordering::Release);
+        self.pending_calls().clear();
     }
 
     fn closed_error(&self) -> RpcError {
@@ -89,11 +93,11 @@ impl Inner {
     }
 }
 
-/// When dropped, removes a call from `pending`, because its caller no longer waits.
-struct RemoveOnDrop<'a>(&'a Inner, u64);
-impl Drop for RemoveOnDrop<'_> {
+/// When dropped, removes a call from `pending_calls`, because its caller no longer waits.
+struct PendingCallGuard<'a>(&'a ConnectionState, u64);
+impl Drop for PendingCallGuard<'_> {
     fn drop(&mut self) {
-        self.0.pending().remove(&self.1);
+        self.0.pending_calls().remove(&self.1);
     }
 }
 
@@ -103,8 +107,8 @@ impl std::fmt::Debug for Connection {
     }
 }
 
-/// Connects to one of the addresses of a name. They are tried in random order, so that a retry can
-/// reach another server if the first one accepts but can't serve.
+/// Resolves a host name, and connects to one of its addresses. The addresses are tried in random
+/// order, so that a retry can reach another server if the first server accepts but can't serve.
 async fn connect_to_any(address: &str) -> std::io::Result<TcpStream> {
     use std::hash::{BuildHasher, RandomState};
     let (mut all, hasher) =
@@ -114,7 +118,8 @@ async fn connect_to_any(address: &str) -> std::io::Result<TcpStream> {
 }
 
 impl Connection {
-    /// Connects, and runs the handshake that proves both sides (I12). `timeout` covers both steps.
+    /// Connects, and runs the handshake in which both sides authenticate (I12). `timeout` covers
+    /// both steps.
     #[boxed]
     pub async fn connect(
         address: &str,
@@ -125,7 +130,8 @@ impl Connection {
             let stream = connect_to_any(address)
                 .await
                 .map_err(|source| RpcError::Connect { address: address.to_owned(), source })?;
-            // Requests are whole frames. Waiting for more bytes would only add 40 ms.
+            // Disables Nagle's algorithm: requests are written as whole frames, so waiting for more
+            // bytes would only add 40 ms.
             let _ = stream.set_nodelay(true);
             let address = address.to_owned();
             Socket::connect(stream, identity).await.map_err(|e| match e {
@@ -145,19 +151,19 @@ impl Connection {
             RpcError::Timeout { address: address.to_owned(), ms: timeout.as_millis() as u64 }
         })??;
         let is_encrypted = socket.is_encrypted();
-        let (read, write) = socket.split(READ_AHEAD_BYTES);
+        let (read, write) = socket.split(CLIENT_READ_BUFFER_BYTES);
         let stop = CancellationToken::new();
-        let inner = Arc::new(Inner {
+        let inner = Arc::new(ConnectionState {
             address: address.to_owned(),
             cluster,
             is_encrypted,
             writer: FrameWriter::new(write, stop.clone()),
-            pending: Mutex::default(),
-            next_id: AtomicU64::new(1),
-            received: Arc::clone(&read.received),
-            closed: AtomicBool::new(false),
-            in_flight: Semaphore::new(IN_FLIGHT_MAX),
-            unreserved: Semaphore::new(IN_FLIGHT_MAX - RENEWALS_RESERVED),
+            pending_calls: Mutex::default(),
+            next_request_id: AtomicU64::new(1),
+            received_bytes: Arc::clone(&read.received_bytes),
+            is_closed: AtomicBool::new(false),
+            call_permits: Semaphore::new(CALLS_IN_FLIGHT_MAX),
+            non_renewal_permits: Semaphore::new(CALLS_IN_FLIGHT_MAX - CALLS_RESERVED_FOR_RENEWALS),
             stop,
         });
         tokio::spawn(read_replies(Arc::downgrade(&inner), inner.stop.clone(), read));
@@ -169,7 +175,7 @@ impl Connection {
         &self.inner.address
     }
 
-    /// The peer's cluster.
+    /// The id of the cluster that the peer belongs to.
     pub fn cluster(&self) -> ClusterId {
         self.inner.cluster
     }
@@ -181,7 +187,7 @@ impl Connection {
 
     /// Whether the connection broke or was closed.
     pub fn is_closed(&self) -> bool {
-        self.inner.closed.load(Ordering::Acquire)
+        self.inner.is_closed.load(Ordering::Acquire)
     }
 
     /// A reference that does not keep the connection open.
@@ -191,7 +197,7 @@ impl Connection {
 
     /// Whether there are calls in flight.
     pub fn is_waiting(&self) -> bool {
-        !self.inner.pending().is_empty()
+        !self.inner.pending_calls().is_empty()
     }
 
     /// Closes the connection. Calls in flight fail with `Closed`.
@@ -226,21 +232,22 @@ impl Connection {
         mut frames: [Frame; N],
     ) -> Result<[Frame; N], RpcError> {
         let inner = &*self.inner;
-        let permits = inner.in_flight.acquire_many(N as u32).await;
+        let permits = inner.call_permits.acquire_many(N as u32).await;
         let _permits = permits.map_err(|_| inner.closed_error())?;
         let (calls, crowded) = {
-            let mut pending = inner.pending();
-            let crowded = pending.len() >= CONCURRENT_CALLS_MIN;
+            let mut pending_calls = inner.pending_calls();
+            let crowded = pending_calls.len() >= CALLS_IN_FLIGHT_TO_BATCH_MIN;
             let calls = frames.each_mut().map(|frame| {
-                let id = inner.next_id.fetch_add(1, Ordering::Relaxed);
+                let id = inner.next_request_id.fetch_add(1, Ordering::Relaxed);
                 let (tx, rx) = oneshot::channel();
                 frame.header.request_id = id;
-                pending.insert(id, tx);
-                (rx, RemoveOnDrop(inner, id))
+                pending_calls.insert(id, tx);
+                (rx, PendingCallGuard(inner, id))
             });
             (calls, crowded)
         };
-        // This check must follow the insert: an earlier close would leave the entry behind.
+        // This check must follow the insert into `pending_calls`. Otherwise a close between the two
+        // steps would leave a call that waits for ever.
         if self.is_closed() {
             return Err(inner.closed_error());
         }
@@ -266,27 +273,30 @@ impl Connection {
         require_ok(self.call(header, body, payload, timeout).await?)
     }
 
-    /// Checks that the peer is alive. A metadata server replies with the addresses of all voters,
-    /// separated by commas (empty: an earlier version). `None`: the limit of calls in flight is
-    /// reached, so the peer may not read the ping.
+    /// Checks that the peer is alive, and returns the peer's reply. A metadata server replies with
+    /// the addresses of all voters, separated by commas; earlier versions reply with an empty body.
+    /// Returns `None` without sending if the limit of calls in flight is reached, because the peer
+    /// might then not read the ping.
     ///
     /// On a slow link the ping and its reply wait behind large frames. So `timeout` counts only
     /// time in which no byte arrives (R144). While a request arrives, the server sends keepalives.
     pub async fn ping(&self, timeout: Duration) -> Result<Option<Frame>, RpcError> {
-        let Inner { in_flight, unreserved, .. } = &*self.inner;
-        if in_flight.available_permits().min(unreserved.available_permits()) == 0 {
+        let ConnectionState { call_permits, non_renewal_permits, .. } = &*self.inner;
+        if call_permits.available_permits().min(non_renewal_permits.available_permits()) == 0 {
             return Ok(None);
         }
         let header = Header::request(Opcode::Ping, 0);
         let mut call = pin!(self.call_all([Frame::new(header, Bytes::new(), Bytes::new())]));
         let mut silent_checks = 0;
-        while silent_checks < PING_CHECKS {
-            let before = self.inner.received.load(Ordering::Relaxed);
-            if let Ok(replies) = crate::awake::timeout(timeout / PING_CHECKS, &mut call).await {
+        while silent_checks < CHECKS_PER_PING_TIMEOUT {
+            let before = self.inner.received_bytes.load(Ordering::Relaxed);
+            if let Ok(replies) =
+                crate::awake::timeout(timeout / CHECKS_PER_PING_TIMEOUT, &mut call).await
+            {
                 let [reply] = replies?;
                 return require_ok(reply).map(Some);
             }
-            let is_silent = self.inner.received.load(Ordering::Relaxed) == before;
+            let is_silent = self.inner.received_bytes.load(Ordering::Relaxed) == before;
             silent_checks = if is_silent { silent_checks + 1 } else { 0 };
         }
         Err(self.timed_out(timeout))
@@ -306,20 +316,21 @@ impl Connection {
 
     /// Sends a metadata request to this server.
     pub async fn meta(&self, request: &Request, timeout: Duration) -> Result<Response, RpcError> {
-        self.meta_of(request, timeout).await.map(|(response, _)| response)
+        self.meta_with_membership_index(request, timeout).await.map(|(response, _)| response)
     }
 
-    /// Like [`Self::meta`]. Also returns the log index of the last membership change that the
-    /// server knows.
-    pub(crate) async fn meta_of(
+    /// Sends a metadata request like [`Self::meta`]. Also returns the Raft log index of the last
+    /// membership change that the server knows.
+    pub(crate) async fn meta_with_membership_index(
         &self,
         request: &Request,
         timeout: Duration,
     ) -> Result<(Response, u64), RpcError> {
         let deadline = crate::awake::Instant::now() + timeout;
         let mut _permit = None;
-        if !is_renewal(request) {
-            let permit = crate::awake::timeout_at(deadline, self.inner.unreserved.acquire()).await;
+        if !is_lease_renewal(request) {
+            let permit =
+                crate::awake::timeout_at(deadline, self.inner.non_renewal_permits.acquire()).await;
             _permit = permit.map_err(|_| self.timed_out(timeout))?.ok();
         }
         let header = Header::request(Opcode::Meta, 0);
@@ -344,7 +355,7 @@ fn require_ok(reply: Frame) -> Result<Frame, RpcError> {
 }
 
 /// Whether a request keeps a session, a data node or a metadata shard in service.
-fn is_renewal(request: &Request) -> bool {
+fn is_lease_renewal(request: &Request) -> bool {
     matches!(
         request,
         Request::Session(SessionCall::Watch(..))
@@ -353,7 +364,11 @@ fn is_renewal(request: &Request) -> bool {
     )
 }
 
-async fn read_replies(inner: std::sync::Weak<Inner>, stop: CancellationToken, mut read: ReadHalf) {
+async fn read_replies(
+    inner: std::sync::Weak<ConnectionState>,
+    stop: CancellationToken,
+    mut read: ReadHalf,
+) {
     loop {
         let frame = tokio::select! {
             biased;
@@ -365,7 +380,7 @@ async fn read_replies(inner: std::sync::Weak<Inner>, stop: CancellationToken, mu
         let Some(inner) = inner.upgrade() else { break };
         match frame {
             Ok(Some(frame)) if frame.header.is_reply() => {
-                let waiting = inner.pending().remove(&frame.header.request_id);
+                let waiting = inner.pending_calls().remove(&frame.header.request_id);
                 if let Some(tx) = waiting {
                     let _ = tx.send(frame);
                 }

@@ -10,25 +10,26 @@ pub enum RpcError {
     /// The connection failed: no server listens at the address, or the network refuses.
     #[error("cannot connect to {address}: {source}")]
     Connect {
-        /// host:port
+        /// The server's address, as host:port.
         address: String,
         /// The cause.
         source: std::io::Error,
     },
-    /// Another task has just failed to connect to the same address.
+    /// No connection was attempted, because another task has just failed to connect to the same
+    /// address.
     #[error("{why}")]
     Unreachable {
-        /// host:port
+        /// The server's address, as host:port.
         address: String,
-        /// That task's error.
+        /// The error with which the other task's attempt failed.
         why: String,
     },
     /// The peer uses another protocol, or belongs to another cluster.
     #[error("{address} did not complete the handshake: {reason}")]
     Handshake {
-        /// host:port
+        /// The server's address, as host:port.
         address: String,
-        /// The cause.
+        /// Why the handshake failed.
         reason: String,
     },
     /// The peer is a program of another wire version.
@@ -38,29 +39,29 @@ pub enum RpcError {
          `ebb down` and `ebb up`"
     )]
     WireVersion {
-        /// host:port
+        /// The server's address, as host:port.
         address: String,
-        /// The peer's version.
+        /// The peer's wire version.
         theirs: u8,
     },
     /// The peer has another cluster key (I12).
     #[error("{address} has another cluster key: check --key-file, or the token")]
     WrongKey {
-        /// host:port
+        /// The server's address, as host:port.
         address: String,
     },
     /// The connection was closed. A request in flight may have taken effect.
     #[error("{address} closed the connection")]
     Closed {
-        /// host:port
+        /// The server's address, as host:port.
         address: String,
     },
     /// No reply before the timeout. The request may have taken effect.
     #[error("{address} did not reply within {ms} ms")]
     Timeout {
-        /// host:port
+        /// The server's address, as host:port.
         address: String,
-        /// The timeout.
+        /// The timeout that has passed, in ms.
         ms: u64,
     },
     /// The reply can't be parsed.
@@ -69,9 +70,9 @@ pub enum RpcError {
     /// The reply has a status other than `Ok`.
     #[error("refused with {status:?}: {message}")]
     Status {
-        /// The status.
+        /// The status in the reply's header.
         status: Status,
-        /// Pause before a retry, or 0 if the peer named none.
+        /// The pause before a retry in ms, or 0 if the peer named none.
         retry_after_ms: u32,
         /// The peer's error text.
         message: String,
@@ -83,9 +84,9 @@ pub enum RpcError {
     NoLeader {
         /// The addresses that were tried.
         addresses: String,
-        /// The timeout.
+        /// The timeout that has passed, in ms.
         ms: u64,
-        /// The last error.
+        /// The error of the last attempt.
         last: String,
     },
 }

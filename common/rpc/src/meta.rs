@@ -20,51 +20,52 @@ use std::sync::{Arc, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 
-/// Timeout of a connect with its handshake.
+/// Timeout for connecting to a metadata server, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout of one attempt. A listing may take long.
+/// Timeout of one attempt of a call. It is long because a directory listing may take long.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout of a connect if there are other addresses to try.
-const CONNECT_ONE_OF_TIMEOUT: Duration = Duration::from_secs(1);
-/// While calls wait for a server, the server gets a ping at this interval. Without a reply in time
-/// the connection is closed. If there are other servers to try, the timeout is shorter than a data
-/// node's lease.
-const PING_EVERY: Duration = Duration::from_millis(500);
+/// Timeout for connecting to a metadata server if there are other servers to try.
+const CONNECT_TIMEOUT_WITH_ALTERNATIVES: Duration = Duration::from_secs(1);
+/// Interval between pings to a metadata server while calls wait for that server. A ping without a
+/// timely reply closes the connection. If there are other servers to try, the ping's timeout is
+/// shorter than a data node's lease.
+const PING_INTERVAL: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
-const PING_ONE_OF_TIMEOUT: Duration = Duration::from_secs(1);
-/// An idle connection sends a ping only once in this many intervals. That is enough to learn of new
-/// voters before the old ones are gone.
-const IDLE_TURNS: u32 = 10;
-/// Limit of remembered addresses (I9).
-const KNOWN_MAX: usize = 64;
-/// Number of leader hints that are followed without a pause.
-const HINTS_MAX: u32 = 2;
+const PING_TIMEOUT_WITH_ALTERNATIVES: Duration = Duration::from_secs(1);
+/// An idle connection sends a ping only once in this many ping intervals. That is often enough to
+/// learn the addresses of new voters before the old voters are gone.
+const PING_INTERVALS_WHEN_IDLE: u32 = 10;
+/// Maximum number of metadata server addresses that a client remembers (I9).
+const KNOWN_ADDRESSES_MAX: usize = 64;
+/// Maximum number of redirects to another leader that a call follows without a pause.
+const IMMEDIATE_REDIRECTS_MAX: u32 = 2;
 /// First pause between attempts. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-/// A client of one group of voters, which the identity's lane selects. Clones are cheap, and share
-/// the connection.
+/// A client that finds and calls the leader of one metadata shard's Raft group. The identity's
+/// `lane` selects the shard. Clones are cheap, and share the connection.
 #[derive(Clone)]
 pub struct LeaderClient {
-    inner: Arc<Inner>,
+    inner: Arc<LeaderClientState>,
 }
 
-struct Inner {
+struct LeaderClientState {
     addresses: Vec<String>,
     identity: Identity,
-    current: Mutex<Current>,
-    known: std::sync::Mutex<Known>,
+    current: Mutex<CurrentConnection>,
+    known: std::sync::Mutex<KnownServers>,
     /// Notified when the voters have changed, or the leader is unknown.
-    changed: Arc<Notify>,
+    membership_changed: Arc<Notify>,
 }
 
 #[derive(Default)]
-struct Current {
+struct CurrentConnection {
     connection: Option<Connection>,
     /// The leader's address, from a follower's reply.
-    hint: Option<String>,
-    /// The credential of the last connection. Its token is used while its file can't be read.
+    leader_hint: Option<String>,
+    /// The credential of the last connection. Kept so that its token can be used while the token
+    /// file is unreadable.
     credential: Option<Credential>,
 }
 
@@ -73,13 +74,13 @@ struct Current {
 #[derive(Default)]
 struct UnusableServers {
     addresses: BTreeSet<String>,
-    /// One of these servers that speaks another wire version, with that version.
+    /// The address and wire version of a failed server that speaks another wire version, if any.
     other_version: Option<(String, u8)>,
 }
 
 impl UnusableServers {
-    /// Notes a failed attempt. Returns the call's error if all `known` servers have failed, and one
-    /// of them has another wire version.
+    /// Records a failed attempt. Returns the error with which the call should fail, if all `known`
+    /// servers have failed and one of them has another wire version.
     fn add(&mut self, error: &RpcError, known: &[String]) -> Option<RpcError> {
         match error {
             RpcError::WireVersion { address, theirs } => {
@@ -98,32 +99,33 @@ impl UnusableServers {
 }
 
 /// Addresses of present and former voters.
-struct Known {
+struct KnownServers {
     addresses: Vec<String>,
     /// The present voters, from the last ping.
     voters: Vec<String>,
-    /// The log index of the newest membership change that `voters` reflects.
+    /// The Raft log index of the newest membership change that `voters` reflects.
     membership: u64,
     /// Index of the address to try next.
-    next: usize,
+    next_address_index: usize,
 }
 
-impl Inner {
-    fn known(&self) -> MutexGuard<'_, Known> {
+impl LeaderClientState {
+    fn known(&self) -> MutexGuard<'_, KnownServers> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes the log index of the last membership change, from a reply. A newer index triggers a
-    /// ping, which fetches the voters.
-    fn heard_of(&self, membership: u64) {
+    /// Records the Raft log index of the last membership change that a reply reported. A newer
+    /// index than the known index triggers a ping, which fetches the voters' addresses.
+    fn note_membership_index(&self, membership: u64) {
         if membership > self.known().membership {
-            self.changed.notify_one();
+            self.membership_changed.notify_one();
         }
     }
 
-    /// Takes the voters from the reply to a ping. They come first, then the addresses known before.
-    /// An older list than the known one is ignored.
-    fn learn(&self, there: &Frame) {
+    /// Updates the known addresses from the reply to a ping: the voters in the reply come first,
+    /// then the addresses known before. Ignores a reply with an older membership than the known
+    /// membership.
+    fn update_voters_from_ping(&self, there: &Frame) {
         let text = String::from_utf8_lossy(&there.body);
         let voters: Vec<String> =
             text.split(',').filter(|a| !a.is_empty()).map(str::to_owned).collect();
@@ -133,13 +135,13 @@ impl Inner {
         }
         if there.header.membership() > known.membership {
             known.membership = there.header.membership();
-            known.next = 0;
+            known.next_address_index = 0;
         }
         let before = std::mem::take(&mut known.addresses);
         known.voters.clone_from(&voters);
-        known.voters.truncate(KNOWN_MAX);
+        known.voters.truncate(KNOWN_ADDRESSES_MAX);
         for address in voters.into_iter().chain(before).chain(self.addresses.iter().cloned()) {
-            if !known.addresses.contains(&address) && known.addresses.len() < KNOWN_MAX {
+            if !known.addresses.contains(&address) && known.addresses.len() < KNOWN_ADDRESSES_MAX {
                 known.addresses.push(address);
             }
         }
@@ -150,10 +152,23 @@ impl LeaderClient {
     /// A client of the servers at `addresses` (host:port each; at least one). Connects when used.
     pub fn new(addresses: Vec<String>, identity: Identity) -> Self {
         let voters = Vec::new();
-        let known = Known { addresses: addresses.clone(), voters, membership: 0, next: 0 };
+        let known = KnownServers {
+            addresses: addresses.clone(),
+            voters,
+            membership: 0,
+            next_address_index: 0,
+        };
         let (current, known) = (Mutex::default(), std::sync::Mutex::new(known));
-        let changed = Arc::default();
-        Self { inner: Arc::new(Inner { addresses, identity, current, known, changed }) }
+        let membership_changed = Arc::default();
+        Self {
+            inner: Arc::new(LeaderClientState {
+                addresses,
+                identity,
+                current,
+                known,
+                membership_changed,
+            }),
+        }
     }
 
     /// The addresses from [`Self::new`].
@@ -178,15 +193,16 @@ impl LeaderClient {
         current.connection.as_ref().map(|c| c.address().to_owned())
     }
 
-    /// Returns the leader's reply. Tries for at most `timeout`. A wrong key fails at once. So
-    /// does another wire version, unless a server of this version can be reached.
+    /// Sends a request to the leader, with retries for at most `timeout`, and returns the reply. A
+    /// wrong cluster key fails at once. So does another wire version, unless a server of this
+    /// version can be reached.
     #[boxed]
     pub async fn call(&self, request: &Request, timeout: Duration) -> Result<Response, RpcError> {
         self.call_in_doubt(request, timeout).await.map(|(response, _)| response)
     }
 
-    /// Like [`Self::call`]. Also returns whether an earlier attempt may have been carried out: it
-    /// was sent, and there was no refusal.
+    /// Sends a request like [`Self::call`]. Also returns whether an earlier attempt may have taken
+    /// effect, because that attempt was sent and not refused.
     pub async fn call_in_doubt(
         &self,
         request: &Request,
@@ -198,7 +214,7 @@ impl LeaderClient {
         let (mut doubt, mut has_renewed) = (false, false);
         let mut unusable = UnusableServers::default();
         loop {
-            let error = match self.attempt(request, deadline, &mut doubt).await {
+            let error = match self.attempt_call(request, deadline, &mut doubt).await {
                 Ok(response) => return Ok((response, doubt)),
                 Err(e @ (RpcError::WrongKey { .. } | RpcError::Malformed(_))) => return Err(e),
                 Err(e) => e,
@@ -206,12 +222,13 @@ impl LeaderClient {
             if let Some(other_version) = unusable.add(&error, &self.known_addresses()) {
                 return Err(other_version);
             }
-            // The token may have expired, and its file may have a renewed one.
+            // The token may have expired. Retry once, because the token file may have a renewed
+            // token.
             if error.status() == Some(Status::Forbidden)
                 && let Credential::Token { file: Some(_), .. } = self.inner.identity.credential
                 && !std::mem::replace(&mut has_renewed, true)
             {
-                self.drop_old_token().await;
+                self.disconnect_if_token_renewed().await;
                 continue;
             }
             if let RpcError::Status { status, .. } = &error
@@ -219,11 +236,12 @@ impl LeaderClient {
             {
                 return Err(error);
             }
-            // A hint is followed at once, but only [`HINTS_MAX`] times, because it may be wrong.
+            // A redirect to another leader is followed without a pause, but only
+            // [`IMMEDIATE_REDIRECTS_MAX`] times in a row, because the redirect may be wrong.
             if let RpcError::Status { status, message, .. } = &error
                 && is_redirect(*status)
                 && !message.is_empty()
-                && hints < HINTS_MAX
+                && hints < IMMEDIATE_REDIRECTS_MAX
                 && Instant::now() < deadline
             {
                 hints += 1;
@@ -242,15 +260,15 @@ impl LeaderClient {
         }
     }
 
-    /// Drops the connection if its token is no longer the one in the file.
-    async fn drop_old_token(&self) {
+    /// Drops the connection if the token file now has another token than the connection used.
+    async fn disconnect_if_token_renewed(&self) {
         let mut current = self.inner.current.lock().await;
         if current.credential.as_ref().is_none_or(|last| last.token() != last.renewed().token()) {
-            current.hint = current.connection.take().map(|c| c.address().to_owned());
+            current.leader_hint = current.connection.take().map(|c| c.address().to_owned());
         }
     }
 
-    async fn attempt(
+    async fn attempt_call(
         &self,
         request: &Request,
         deadline: Instant,
@@ -259,15 +277,16 @@ impl LeaderClient {
         let connection = self.connection(deadline).await?;
         let left = deadline.left().max(BACKOFF_MIN);
         let timeout = match request {
-            // A second flush would only run beside the first, whose report would be lost.
+            // These calls get the whole remaining time in one attempt. A retry would start a second
+            // flush beside the first, and the first flush's report would be lost.
             Request::Admin(
                 AdminCall::Flush { .. } | AdminCall::Store { .. } | AdminCall::Clear { .. },
             ) => left,
             _ => left.min(ATTEMPT_TIMEOUT),
         };
-        let result = connection.meta_of(request, timeout).await;
+        let result = connection.meta_with_membership_index(request, timeout).await;
         if let Ok((_, membership)) = &result {
-            self.inner.heard_of(*membership);
+            self.inner.note_membership_index(*membership);
         }
         let result = result.map(|(response, _)| response);
         let refused = |e: &RpcError| matches!(e, RpcError::Status { status, .. } if *status != Status::Superseded);
@@ -276,10 +295,10 @@ impl LeaderClient {
             Err(RpcError::Status { status, message, .. }) if is_redirect(*status) => {
                 let mut current = self.inner.current.lock().await;
                 current.connection = None;
-                current.hint = (!message.is_empty()).then(|| message.clone());
+                current.leader_hint = (!message.is_empty()).then(|| message.clone());
                 if message.is_empty() {
-                    // Without a hint, the addresses of the voters are requested again.
-                    self.inner.changed.notify_one();
+                    // The server doesn't know the leader, so fetch the voters' addresses again.
+                    self.inner.membership_changed.notify_one();
                 }
             }
             // A timeout closes the connection only if the attempt had its full time. The server may
@@ -305,14 +324,14 @@ impl LeaderClient {
         }
         let (address, alone) = {
             let mut known = self.inner.known();
-            let address = current.hint.take().or_else(|| {
-                let i = known.next % known.addresses.len().max(1);
-                known.next = i + 1;
+            let address = current.leader_hint.take().or_else(|| {
+                let i = known.next_address_index % known.addresses.len().max(1);
+                known.next_address_index = i + 1;
                 known.addresses.get(i).cloned()
             });
             (address.unwrap_or_default(), known.addresses.len() <= 1)
         };
-        let limit = if alone { CONNECT_TIMEOUT } else { CONNECT_ONE_OF_TIMEOUT };
+        let limit = if alone { CONNECT_TIMEOUT } else { CONNECT_TIMEOUT_WITH_ALTERNATIVES };
         let left = deadline.left().max(BACKOFF_MIN);
         let last = current.credential.as_ref().unwrap_or(&self.inner.identity.credential);
         let credential = last.renewed();
@@ -320,18 +339,24 @@ impl LeaderClient {
         let c = Connection::connect(&address, &identity, left.min(limit)).await?;
         current.credential = Some(identity.credential);
         current.connection = Some(c.clone());
-        let changed = Arc::clone(&self.inner.changed);
-        changed.notify_one();
-        tokio::spawn(watch(Arc::downgrade(&self.inner), c.downgrade(), changed));
+        let membership_changed = Arc::clone(&self.inner.membership_changed);
+        membership_changed.notify_one();
+        tokio::spawn(ping_and_track_voters(
+            Arc::downgrade(&self.inner),
+            c.downgrade(),
+            membership_changed,
+        ));
         Ok(c)
     }
 }
 
-/// Connects to another known server, whose connection then asks for the new voters. This is needed
-/// if the server that reported a change has gone. Otherwise an idle client would learn of the
-/// change only at its next call, when perhaps no known server is left. Boxed, because a
-/// connection's [`watch`] starts that of the next one.
-fn ask_another(inner: &Weak<Inner>) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
+/// Connects to another known metadata server, so that the new connection fetches the current
+/// voters. This is needed when the server that reported a membership change has gone. Otherwise an
+/// idle client would learn of the change only at its next call, when perhaps no known server is
+/// left. The future is boxed because it is recursive with [`ping_and_track_voters`].
+fn fetch_voters_from_another_server(
+    inner: &Weak<LeaderClientState>,
+) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
     Box::pin(async {
         // The pause prevents a busy loop if every connection breaks at once.
         tokio::time::sleep(BACKOFF_MAX).await;
@@ -351,33 +376,39 @@ fn is_redirect(status: Status) -> bool {
 
 /// Fetches the voters' addresses, at once and after each membership change. Closes the connection
 /// if the server doesn't reply to a ping. Ends with the connection, or with the client.
-async fn watch(inner: Weak<Inner>, connection: WeakConnection, changed: Arc<Notify>) {
+async fn ping_and_track_voters(
+    inner: Weak<LeaderClientState>,
+    connection: WeakConnection,
+    membership_changed: Arc<Notify>,
+) {
     for turn in 0u32.. {
-        let changed_now = tokio::time::timeout(PING_EVERY, changed.notified()).await.is_ok();
+        let changed_now =
+            tokio::time::timeout(PING_INTERVAL, membership_changed.notified()).await.is_ok();
         let Some(connection) = connection.upgrade().filter(|c| !c.is_closed()) else {
             if changed_now {
-                // Another connection may handle the change, if there is one.
-                changed.notify_one();
-                ask_another(&inner).await;
+                // This connection is closed, so pass the notification of the membership change on
+                // to the next connection.
+                membership_changed.notify_one();
+                fetch_voters_from_another_server(&inner).await;
             }
             return;
         };
-        if !changed_now && !connection.is_waiting() && turn % IDLE_TURNS != 0 {
+        if !changed_now && !connection.is_waiting() && turn % PING_INTERVALS_WHEN_IDLE != 0 {
             continue;
         }
         let Some(alone) = inner.upgrade().map(|i| i.known().addresses.len() <= 1) else { return };
-        let limit = if alone { PING_TIMEOUT } else { PING_ONE_OF_TIMEOUT };
+        let limit = if alone { PING_TIMEOUT } else { PING_TIMEOUT_WITH_ALTERNATIVES };
         match connection.ping(limit).await {
             Ok(Some(there)) => {
                 let Some(inner) = inner.upgrade() else { return };
-                inner.learn(&there);
+                inner.update_voters_from_ping(&there);
             }
             Ok(None) => {}
             Err(error) => {
                 tracing::debug!(%error, "a metadata server does not reply to pings");
                 connection.close();
                 if changed_now {
-                    ask_another(&inner).await;
+                    fetch_voters_from_another_server(&inner).await;
                 }
             }
         }

@@ -6,7 +6,7 @@
 //! (R150). Requests of one connection run concurrently up to a limit. Above it the port stops
 //! reading from the connection, which slows the sender.
 
-use crate::frame::{Frame, REQUESTS_READ_AHEAD_BYTES, USER_FRAME_TIMEOUT};
+use crate::frame::{Frame, SERVER_READ_BUFFER_BYTES, USER_FRAME_TIMEOUT};
 use crate::handshake::Port;
 use crate::keepalive::Keepalives;
 use crate::log_limiter::LogLimiter;
@@ -28,13 +28,13 @@ use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
-/// Limit of connections (I9). If all of them are authenticated, a further connection is closed at
-/// once.
+/// Maximum number of connections to the port (I9). If that many are authenticated, a further
+/// connection is closed at once.
 const CONNECTIONS_MAX: usize = 5120;
-/// Limit of clients' connections. The remainder is reserved for servers, operators' commands and
-/// handshakes.
-const CLIENTS_MAX: usize = 4096;
-/// Limit of running requests per connection.
+/// Maximum number of connections from clients. The rest of [`CONNECTIONS_MAX`] is reserved for
+/// servers, operators' commands and handshakes.
+const CLIENT_CONNECTIONS_MAX: usize = 4096;
+/// Maximum number of requests in progress per connection.
 const REQUESTS_PER_CONNECTION_MAX: usize = 256;
 /// Timeout of the handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,9 +44,10 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Peer {
     /// The client's hello, whose proof the handshake has verified.
     pub hello: Arc<Hello>,
-    /// The claims of its token, and their [`Claims::principal`]; `None`: it has the cluster key.
+    /// The claims of the client's token, and their [`Claims::principal`]. `None`: the client has
+    /// the cluster key.
     pub token: Option<Arc<(Claims, u128)>>,
-    /// Its address.
+    /// The client's IP address and port.
     pub address: SocketAddr,
     /// Number of the connection, unique in this process.
     pub connection: u64,
@@ -65,13 +66,13 @@ pub struct Counters {
     pub over_limit: AtomicU64,
     /// Requests handled.
     pub requests: AtomicU64,
-    refusals: LogLimiter,
+    refusal_log_limiter: LogLimiter,
 }
 
 /// The tasks of unauthenticated connections, by connection number. So the oldest comes first.
-type Unauthenticated = Mutex<BTreeMap<u64, AbortHandle>>;
+type UnauthenticatedTasks = Mutex<BTreeMap<u64, AbortHandle>>;
 
-/// Handles requests.
+/// The server's logic behind a port: answers requests, and says whether tokens are valid.
 pub trait Handler: Send + Sync + 'static {
     /// Handles one request. The reply's header must be `request.header.reply(status)`.
     fn handle(&self, peer: Peer, frame: Frame) -> impl Future<Output = Frame> + Send;
@@ -95,8 +96,8 @@ pub async fn serve<H: Handler>(
 ) {
     let port = Port::new(key, cluster).with_tokens();
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    let clients = Arc::new(Semaphore::new(CLIENTS_MAX));
-    let unauthenticated = Arc::new(Unauthenticated::default());
+    let client_permits = Arc::new(Semaphore::new(CLIENT_CONNECTIONS_MAX));
+    let unauthenticated = Arc::new(UnauthenticatedTasks::default());
     let users = Arc::new(Users::default());
     let mut connection = 0u64;
     loop {
@@ -120,52 +121,54 @@ pub async fn serve<H: Handler>(
             let Some((_, oldest)) = oldest else { continue };
             oldest.abort();
         }
-        // A slot is free, or will be at once, because the aborted task only has to end.
+        // This wait is short: a connection slot is free, or will be as soon as the aborted task has
+        // ended.
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
         connection += 1;
         let (port, handler, counters) = (port.clone(), Arc::clone(&handler), Arc::clone(&counters));
         let stop = shutdown.child_token();
-        let (others, users, clients) =
-            (Arc::clone(&unauthenticated), Arc::clone(&users), Arc::clone(&clients));
+        let (others, users, client_permits) =
+            (Arc::clone(&unauthenticated), Arc::clone(&users), Arc::clone(&client_permits));
         let serving = async move {
             let _slot = slot;
-            let serving = Serving {
+            let serving = ConnectionContext {
                 body_bytes_max,
                 handler,
                 counters,
                 unauthenticated: others,
                 users,
-                clients,
+                client_permits,
             };
             tokio::select! {
                 () = stop.cancelled() => {}
-                () = serving.connection(stream, address, connection, &port) => {}
+                () = serving.serve_connection(stream, address, connection, &port) => {}
             }
         };
-        // Under the lock, so that the task is in the table before its handshake can end.
+        // The task is spawned under the lock, so that it is in the table of unauthenticated
+        // connections before it can finish its handshake and remove itself.
         let mut table = unauthenticated.lock().unwrap_or_else(PoisonError::into_inner);
         table.insert(connection, tokio::spawn(serving).abort_handle());
     }
 }
 
-struct Serving<H> {
+struct ConnectionContext<H> {
     body_bytes_max: u32,
     handler: Arc<H>,
     counters: Arc<Counters>,
-    unauthenticated: Arc<Unauthenticated>,
+    unauthenticated: Arc<UnauthenticatedTasks>,
     users: Arc<Users>,
-    clients: Arc<Semaphore>,
+    client_permits: Arc<Semaphore>,
 }
 
-impl<H: Handler> Serving<H> {
-    fn refused(&self, address: SocketAddr, reason: &str) {
+impl<H: Handler> ConnectionContext<H> {
+    fn record_refused_handshake(&self, address: SocketAddr, reason: &str) {
         self.counters.refused_handshakes.fetch_add(1, Ordering::Relaxed);
-        if let Some(others) = self.counters.refusals.due() {
+        if let Some(others) = self.counters.refusal_log_limiter.due() {
             tracing::warn!(%address, reason, others, "handshake refused");
         }
     }
 
-    async fn connection(
+    async fn serve_connection(
         self,
         stream: TcpStream,
         address: SocketAddr,
@@ -180,8 +183,8 @@ impl<H: Handler> Serving<H> {
         let own_task = unauthenticated().remove(&connection);
         let (socket, hello) = match proved {
             Ok(Ok(proved)) => proved,
-            Ok(Err(reason)) => return self.refused(address, &reason.to_string()),
-            Err(_) => return self.refused(address, "the handshake timed out"),
+            Ok(Err(reason)) => return self.record_refused_handshake(address, &reason.to_string()),
+            Err(_) => return self.record_refused_handshake(address, "the handshake timed out"),
         };
         let token = match &hello.proof {
             Proof::Key(_) => None,
@@ -189,30 +192,34 @@ impl<H: Handler> Serving<H> {
                 let principal = claims.principal();
                 Some(Arc::new((claims, principal)))
             }
-            // The handshake has already refused passes and malformed claims.
+            // Can't happen: the handshake has already refused malformed claims, and session
+            // secrets, which only data nodes accept.
             Proof::Token(..) | Proof::Pass(..) => return,
         };
         let mut user = None;
         let is_valid = token.as_deref().is_none_or(|(claims, _)| self.handler.is_valid(claims));
         if let Some((claims, _)) = token.as_deref() {
-            // All invalid tokens share one user's quota. At the connection limit they are closed
-            // first, like unauthenticated peers.
+            // All connections with invalid tokens together get the quota of one user. At the
+            // connection limit they are closed first, like unauthenticated peers.
             user = match is_valid {
                 true => {
-                    let used = CLIENTS_MAX - self.clients.available_permits();
-                    self.users.admit(&claims.user, CLIENTS_MAX, used)
+                    let used = CLIENT_CONNECTIONS_MAX - self.client_permits.available_permits();
+                    self.users.admit_connection(&claims.user, CLIENT_CONNECTIONS_MAX, used)
                 }
-                false => self.users.admit("", CLIENTS_MAX, CLIENTS_MAX),
+                false => {
+                    self.users.admit_connection("", CLIENT_CONNECTIONS_MAX, CLIENT_CONNECTIONS_MAX)
+                }
             };
             if user.is_none() {
-                return self.refused(address, "its user has too many connections");
+                return self.record_refused_handshake(address, "its user has too many connections");
             }
             unauthenticated().extend(own_task.filter(|_| !is_valid).map(|task| (connection, task)));
         }
-        let client = (is_valid && hello.role == Role::Client).then(|| self.clients.try_acquire());
+        let client =
+            (is_valid && hello.role == Role::Client).then(|| self.client_permits.try_acquire());
         if matches!(client, Some(Err(_))) {
             self.counters.over_limit.fetch_add(1, Ordering::Relaxed);
-            return self.refused(address, "there are too many clients");
+            return self.record_refused_handshake(address, "there are too many clients");
         }
         let peer = Peer { hello: Arc::new(hello), token, address, connection };
         let until_dead = async {
@@ -226,29 +233,30 @@ impl<H: Handler> Serving<H> {
         };
         tokio::select! {
             biased;
-            () = self.requests(socket, &peer, user) => {}
+            () = self.serve_requests(socket, &peer, user) => {}
             () = until_dead => {}
         }
         unauthenticated().remove(&connection);
     }
 
-    async fn requests(&self, socket: Socket, peer: &Peer, user: Option<crate::users::User>) {
+    async fn serve_requests(&self, socket: Socket, peer: &Peer, user: Option<crate::users::User>) {
         let address = peer.address;
-        let (mut read, write) = socket.split(REQUESTS_READ_AHEAD_BYTES);
-        // Handlers that still run when the connection ends don't keep it open.
+        let (mut read, write) = socket.split(SERVER_READ_BUFFER_BYTES);
+        // Cancelling `ended` on return closes the connection, even if handlers of its requests are
+        // still running.
         let ended = CancellationToken::new();
         let _end = ended.clone().drop_guard();
         let writer = Arc::new(FrameWriter::new(write, ended.clone()));
         let permits = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX));
-        let mut receipts = Keepalives::new(&read, &writer);
+        let mut keepalives = Keepalives::new(&read, &writer);
         loop {
             let next = async {
                 match user {
-                    Some(_) => Frame::read_of_user(&mut read).await,
+                    Some(_) => Frame::read_from_token_client(&mut read).await,
                     None => Frame::read(&mut read, self.body_bytes_max).await,
                 }
             };
-            let frame = match ended.run_until_cancelled(receipts.during(next)).await {
+            let frame = match ended.run_until_cancelled(keepalives.send_during_read(next)).await {
                 Some(Ok(Some(frame))) if !frame.header.is_reply() => frame,
                 None | Some(Ok(None)) => break,
                 Some(Ok(Some(_))) => {
@@ -273,7 +281,8 @@ impl<H: Handler> Serving<H> {
             let mut work = Box::pin(async move {
                 let _permit = permit;
                 let reply = handler.handle(peer, frame).await;
-                // If the connection is gone, the caller repeats its request on another one.
+                // If the connection is gone, the reply is dropped. The client repeats its request
+                // on a new connection.
                 let Some(writer) = writer.upgrade() else { return };
                 let sent = writer.send([reply], false);
                 match user_permits {
@@ -286,16 +295,18 @@ impl<H: Handler> Serving<H> {
                 }
             });
             let mut handling = std::future::poll_fn(move |cx| match &part {
-                Some(part) => part.work(|| work.as_mut().poll(cx)),
+                Some(part) => part.charge_time(|| work.as_mut().poll(cx)),
                 None => work.as_mut().poll(cx),
             });
-            // A request that needs no waiting gets its reply here. The others continue as tasks,
-            // which are never cancelled, so that each log entry is completed.
+            // Polls the handler once, so that a request that needn't wait is answered without a
+            // task. Other requests continue as tasks. These are never cancelled, so that work on a
+            // log entry is always completed.
             if (&mut handling).now_or_never().is_none() {
                 tokio::spawn(handling);
             }
         }
-        // The peer may have closed only its sending side. Running requests still get replies.
+        // Waits for the running requests to send their replies, because the peer may have closed
+        // only its sending side.
         let all = REQUESTS_PER_CONNECTION_MAX as u32;
         drop(ended.run_until_cancelled(permits.acquire_many(all)).await);
     }

@@ -7,36 +7,37 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Instant;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Limit of a user's requests in progress, until their replies are sent. Each 4 KiB of a body count
-/// as one more request.
+/// Maximum number of one user's requests in progress, until their replies are sent. Each 4 KiB of a
+/// request's body count as one more request.
 const REQUESTS_PER_USER_MAX: usize = 16_384;
-/// After this many microseconds of work for one user, the user yields to all other tasks.
-const SLICE_US: u64 = 2_000;
+/// A user's time slice, in microseconds. After this much work for one user, that user's next
+/// request first yields to all other tasks.
+const USER_TIME_SLICE_US: u64 = 2_000;
 
 /// One user's share of a port. Requests hold a reference too, because they can outlast their
 /// connections.
 pub(crate) struct UserShare {
-    permits: Arc<Semaphore>,
-    worked_us: AtomicU64,
+    request_permits: Arc<Semaphore>,
+    time_slice_used_us: AtomicU64,
     /// Locked while the user yields to other tasks.
-    pause: tokio::sync::Mutex<()>,
+    yield_lock: tokio::sync::Mutex<()>,
 }
 
-/// Each connection of a user holds a clone. So the outer reference count is the number of the
-/// user's connections.
+/// A connection's reference to its user's share of the port. Each connection holds one clone, so
+/// the outer reference count is the number of the user's connections.
 pub(crate) type User = Arc<Arc<UserShare>>;
 
 /// Weak references to a user's connections, and to the user's share.
-type Known = (Weak<Arc<UserShare>>, Weak<UserShare>);
+type WeakUserRefs = (Weak<Arc<UserShare>>, Weak<UserShare>);
 
 /// The users that have connections or requests, by name.
 #[derive(Default)]
-pub(crate) struct Users(Mutex<HashMap<String, Known>>);
+pub(crate) struct Users(Mutex<HashMap<String, WeakUserRefs>>);
 
 impl Users {
     /// Admits a connection to a port on which `used` of `size` connections are taken. `None`: the
     /// user has too many.
-    pub(crate) fn admit(&self, name: &str, size: usize, used: usize) -> Option<User> {
+    pub(crate) fn admit_connection(&self, name: &str, size: usize, used: usize) -> Option<User> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (connections, part) = all.get(name).cloned().unwrap_or_default();
         if !has_capacity(size, used, connections.strong_count()) {
@@ -56,8 +57,8 @@ impl UserShare {
         let permits = Arc::new(Semaphore::new(REQUESTS_PER_USER_MAX));
         Arc::new(Self {
             permits,
-            worked_us: AtomicU64::new(0),
-            pause: tokio::sync::Mutex::default(),
+            time_slice_used_us: AtomicU64::new(0),
+            yield_lock: tokio::sync::Mutex::default(),
         })
     }
 
@@ -66,20 +67,23 @@ impl UserShare {
     /// each connection. Most requests never wait, so a limit on their number alone would not slow
     /// that user.
     pub(crate) async fn acquire_permits(&self, body_bytes: usize) -> Option<OwnedSemaphorePermit> {
-        if self.worked_us.load(Relaxed) >= SLICE_US {
-            let _alone = self.pause.lock().await;
-            if self.worked_us.load(Relaxed) >= SLICE_US {
+        if self.time_slice_used_us.load(Relaxed) >= USER_TIME_SLICE_US {
+            let _alone = self.yield_lock.lock().await;
+            if self.time_slice_used_us.load(Relaxed) >= USER_TIME_SLICE_US {
                 tokio::task::yield_now().await;
-                self.worked_us.store(0, Relaxed);
+                self.time_slice_used_us.store(0, Relaxed);
             }
         }
-        Arc::clone(&self.permits).acquire_many_owned(1 + (body_bytes >> 12) as u32).await.ok()
+        Arc::clone(&self.request_permits)
+            .acquire_many_owned(1 + (body_bytes >> 12) as u32)
+            .await
+            .ok()
     }
 
-    /// Does a step of a request, and counts its time.
-    pub(crate) fn work<T>(&self, step: impl FnOnce() -> T) -> T {
+    /// Runs one poll of a request's handler, and charges the elapsed time to the user's time slice.
+    pub(crate) fn charge_time<T>(&self, step: impl FnOnce() -> T) -> T {
         let (begun, done) = (Instant::now(), step());
-        self.worked_us.fetch_add(begun.elapsed().as_micros() as u64, Relaxed);
+        self.time_slice_used_us.fetch_add(begun.elapsed().as_micros() as u64, Relaxed);
         done
     }
 }
@@ -91,11 +95,11 @@ mod tests {
     #[tokio::test]
     async fn requests_count_for_their_user_after_its_last_connection() {
         let users = Users::default();
-        let connect = || users.admit("bob", 4, 0).expect("there is room");
+        let connect = || users.admit_connection("bob", 4, 0).expect("there is room");
         let part = Arc::clone(&*connect());
-        let request = part.acquire_permits(0).await;
-        assert_eq!(connect().permits.available_permits(), REQUESTS_PER_USER_MAX - 1);
+        let request = part.acquire_request_permit(0).await;
+        assert_eq!(connect().request_permits.available_permits(), REQUESTS_PER_USER_MAX - 1);
         drop(request);
-        assert_eq!(connect().permits.available_permits(), REQUESTS_PER_USER_MAX);
+        assert_eq!(connect().request_permits.available_permits(), REQUESTS_PER_USER_MAX);
     }
 }

@@ -30,7 +30,7 @@ use aws_smithy_runtime_api::client::{
 use aws_smithy_types::{retry::RetryConfig, timeout::TimeoutConfig};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-use super::{blank::BlankKeys, credentials::RenewingProvider, self_signed};
+use super::{blank::BlankKeyUnescaper, credentials::RenewingProvider, self_signed};
 use crate::config::BucketConfig;
 
 const REGION_DEFAULT: &str = "us-east-1";
@@ -40,25 +40,26 @@ const REGION_DEFAULT: &str = "us-east-1";
 pub(super) struct Connectors {
     pub(super) region: Region,
     pub(super) http: SharedHttpClient,
-    /// The S3 server, unless it is AWS's usual one.
+    /// The URL of the S3 server. `None`: AWS's default endpoint.
     pub(super) endpoint: Option<String>,
     /// The connector for the S3 server.
     pub(super) s3_http: SharedHttpClient,
 }
 
-/// An environment variable that is set and not empty.
-pub(super) fn variable(name: &str) -> Option<String> {
+/// Returns the value of an environment variable, unless it is unset or empty.
+pub(super) fn env_variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// The profile files as they are now. The SDK reports those that can't be parsed.
+/// Reads the current AWS profile files. Files that can't be parsed give an empty result here, and
+/// the SDK reports the error.
 pub(super) async fn profiles() -> ProfileSet {
     let (files, variables, paths) = Default::default();
     aws_config::profile::load(&files, &variables, &paths, None).await.unwrap_or_default()
 }
 
 pub(super) async fn client(config: &BucketConfig) -> Client {
-    let ((tls, bundle), unusable) = match trusted().await {
+    let ((tls, bundle), tls_config_error) = match load_trusted_certificates().await {
         Ok(trusted) => (trusted, None),
         Err(why) => (Default::default(), Some(why)),
     };
@@ -78,7 +79,7 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
     }
     let shared = loader.load().await;
 
-    let endpoint = config.endpoint.clone().or_else(|| variable("AWS_ENDPOINT_URL_S3"));
+    let endpoint = config.endpoint.clone().or_else(|| env_variable("AWS_ENDPOINT_URL_S3"));
     let endpoint = endpoint.or_else(|| shared.endpoint_url().map(str::to_owned));
     let plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
     let s3_http = match &endpoint {
@@ -89,7 +90,7 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
         _ => None,
     };
     let s3_http = s3_http.unwrap_or_else(|| http.clone());
-    // `Bucket::send` limits the time of each request.
+    // The SDK gets only a connect timeout, because `Bucket::send` limits the time of each request.
     let timeouts = TimeoutConfig::builder().connect_timeout(config.timeouts.connect()).build();
     let mut sdk = aws_sdk_s3::config::Builder::from(&shared)
         .http_client(s3_http.clone())
@@ -100,8 +101,11 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
         .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
         .force_path_style(config.path_style.unwrap_or(endpoint.is_some()))
         .identity_cache(IdentityCache::no_cache())
-        .interceptor(Gate { read_only: config.read_only, unusable: unusable.filter(|_| !plain) })
-        .interceptor(BlankKeys);
+        .interceptor(RequestGate {
+            read_only: config.read_only,
+            tls_config_error: tls_config_error.filter(|_| !plain),
+        })
+        .interceptor(BlankKeyUnescaper);
     if let Some(endpoint) = &config.endpoint {
         // The endpoint in the configuration also takes precedence over AWS_ENDPOINT_URL_S3.
         sdk = sdk.endpoint_url(endpoint.clone());
@@ -125,16 +129,16 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
     Client::from_conf(sdk.build())
 }
 
-/// Refuses requests that must not be sent.
+/// An SDK interceptor that refuses S3 requests that must not be sent.
 #[derive(Debug)]
-struct Gate {
+struct RequestGate {
     /// If set, every request that would change the bucket is refused (R105).
     read_only: bool,
-    /// If set, all requests are refused for this reason.
-    unusable: Option<String>,
+    /// If set, the client's TLS settings are unusable, and all requests are refused with this text.
+    tls_config_error: Option<String>,
 }
 
-impl Intercept for Gate {
+impl Intercept for RequestGate {
     fn name(&self) -> &'static str {
         "ebb-gate"
     }
@@ -145,7 +149,7 @@ impl Intercept for Gate {
         _: &RuntimeComponents,
         bag: &mut ConfigBag,
     ) -> Result<(), BoxError> {
-        if let Some(why) = &self.unusable {
+        if let Some(why) = &self.tls_config_error {
             return Err(why.as_str().into());
         }
         let operation = bag.load::<Metadata>().map_or("", Metadata::name);
@@ -156,15 +160,16 @@ impl Intercept for Gate {
 
 /// Loads the certificates of `AWS_CA_BUNDLE` or the profile's `ca_bundle`, or else those of the
 /// machine. Also returns the bundle's certificates as a list.
-async fn trusted() -> Result<(TlsContext, Vec<CertificateDer<'static>>), String> {
-    let (setting, path) = match (variable("AWS_CA_BUNDLE"), profiles().await.get("ca_bundle")) {
+async fn load_trusted_certificates() -> Result<(TlsContext, Vec<CertificateDer<'static>>), String> {
+    let (setting, path) = match (env_variable("AWS_CA_BUNDLE"), profiles().await.get("ca_bundle")) {
         (Some(path), _) => ("AWS_CA_BUNDLE", path),
         (None, Some(path)) => ("the profile's ca_bundle", path.to_owned()),
         (None, None) => return Ok(Default::default()),
     };
     let bad = |why: &dyn std::fmt::Display| format!("TLS: {setting} names {path}: {why}");
     let pem = tokio::fs::read(&path).await.map_err(|e| bad(&e))?;
-    // The connector panics at a certificate that it can't parse.
+    // Parses and checks the certificates here, because the SDK's connector panics on a certificate
+    // that it can't parse.
     let bundle: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&pem).collect();
     let bundle = bundle.map_err(|e| bad(&e))?;
     for certificate in &bundle {
@@ -177,7 +182,7 @@ async fn trusted() -> Result<(TlsContext, Vec<CertificateDer<'static>>), String>
     Ok((TlsContext::builder().with_trust_store(store).build().map_err(|e| bad(&e))?, bundle))
 }
 
-/// A connector. Without `tls` it is for plain http.
+/// Builds an HTTP client for the SDK. With `tls` it speaks HTTPS, and otherwise only plain HTTP.
 fn http_client(tls: Option<TlsContext>) -> SharedHttpClient {
     Builder::new().build_with_connector_fn(move |settings, components| {
         let mut builder = Connector::builder();
