@@ -482,7 +482,7 @@ async fn a_seal_ends_a_generation_also_where_nothing_was_written_yet() {
     let meta = MetaPeer::new(&world, node.port()).await;
     let file = File::new(1);
     assert_eq!(client.present(&file).await, Status::Ok);
-    client.write(&file, 0, 0, b"one stripe of it").await;
+    client.write(&file, 0, 0, b"the first one").await;
     assert_eq!(seal(&meta, &file).await.high_water, 13);
     // The first chunks of the next stripes are in other groups, of which the store knows nothing.
     for stripe in 1..5 {

@@ -209,7 +209,8 @@ impl InodeId {
     /// Returns the exclusive upper limit of the inode counter in this incarnation. Below the limit,
     /// [`Self::number`] fits into 64 bits.
     pub const fn counter_end(incarnation: Incarnation) -> u64 {
-        let free_bits = u64::BITS - Self::ST_INO_FIXED_BITS - significant_bits(incarnation.0 as u64);
+        let free_bits =
+            u64::BITS - Self::ST_INO_FIXED_BITS - significant_bits(incarnation.0 as u64);
         1 << if free_bits < Self::COUNTER_BITS { free_bits } else { Self::COUNTER_BITS }
     }
 

@@ -32,8 +32,8 @@ const CHANGE_OVERHEAD_BYTES: usize = 160;
 /// Maximum number of inodes that one [`Act::Return`] lists.
 pub const IN_KERNEL_MAX: usize = 1_000;
 /// Maximum number of inodes that all returns of a batch can list within [`BYTES_MAX`].
-pub const IN_KERNEL_PER_BATCH_MAX: usize = BYTES_MAX / CHANGE_BYTES;
-const _: () = assert!((1 + IN_KERNEL_MAX) * CHANGE_BYTES <= TOKEN_BYTES_MAX);
+pub const IN_KERNEL_PER_BATCH_MAX: usize = BYTES_MAX / CHANGE_OVERHEAD_BYTES;
+const _: () = assert!((1 + IN_KERNEL_MAX) * CHANGE_OVERHEAD_BYTES <= TOKEN_BYTES_MAX);
 
 /// The attributes of an inode that a client sets locally while it holds the directory's delegation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]

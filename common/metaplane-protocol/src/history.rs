@@ -129,7 +129,10 @@ mod tests {
         let samples = &history.samples;
         assert!(samples.len() < SAMPLES_MAX, "{}", samples.len());
         let span_ms = samples[samples.len() - 1].at_ms - samples[0].at_ms;
-        assert!((RETENTION_MS - MERGED_SAMPLE_INTERVAL_MS..=RETENTION_MS).contains(&span_ms), "{span_ms}");
+        assert!(
+            (RETENTION_MS - MERGED_SAMPLE_INTERVAL_MS..=RETENTION_MS).contains(&span_ms),
+            "{span_ms}"
+        );
         assert_eq!(history.growth(|totals| totals.read_bytes), span_ms);
         assert_eq!(samples.iter().map(|sample| sample.dirty_bytes).sum::<u64>(), 1);
         assert_eq!(history.decisions, []);

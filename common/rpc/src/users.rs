@@ -54,9 +54,9 @@ impl Users {
 
 impl UserShare {
     fn new() -> Arc<Self> {
-        let permits = Arc::new(Semaphore::new(REQUESTS_PER_USER_MAX));
+        let request_permits = Arc::new(Semaphore::new(REQUESTS_PER_USER_MAX));
         Arc::new(Self {
-            permits,
+            request_permits,
             time_slice_used_us: AtomicU64::new(0),
             yield_lock: tokio::sync::Mutex::default(),
         })
@@ -97,7 +97,7 @@ mod tests {
         let users = Users::default();
         let connect = || users.admit_connection("bob", 4, 0).expect("there is room");
         let part = Arc::clone(&*connect());
-        let request = part.acquire_request_permit(0).await;
+        let request = part.acquire_permits(0).await;
         assert_eq!(connect().request_permits.available_permits(), REQUESTS_PER_USER_MAX - 1);
         drop(request);
         assert_eq!(connect().request_permits.available_permits(), REQUESTS_PER_USER_MAX);

@@ -13,10 +13,10 @@
 
 use super::dram::Dram;
 use super::fill::Target;
-use super::pending::{AsmId, DevicePiece, Pending, UploadId, Waiter};
 use super::grants::base_layout_of;
+use super::pending::{AssemblyId, DevicePiece, Pending, UploadId, Waiter};
 use super::placement::Refusal;
-use super::{Buffer, Buffers, Command, Core, Piece, Purpose, BUSY_RETRY_AFTER_MS, BufferWaiter};
+use super::{BUSY_RETRY_AFTER_MS, Buffer, BufferWaiter, Buffers, Command, Core, Piece, Purpose};
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::{ChunkIndex, FileLayout, Generation, InodeId, Status};
 use ebb_store::{BLOCK, PieceSource, ReadGuard, ReadPlan, zero_block_crc};

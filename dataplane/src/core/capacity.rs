@@ -30,7 +30,8 @@ impl<B: Buffer> Core<B> {
     /// data is evicted. If these entries fill the index, the core requests new primary terms for
     /// its groups. Then it can forget the entries.
     pub(crate) fn request_new_terms(&self) -> Option<(CoreRef, MapVersion)> {
-        let settled = self.space.forget_scopes_ticket.is_none_or(|ticket| self.store.is_durable(ticket));
+        let settled =
+            self.space.forget_scopes_ticket.is_none_or(|ticket| self.store.is_durable(ticket));
         let me = self.placement.me().filter(|_| settled && self.store.has_many_empty_scopes())?;
         Some((me, self.placement.version()))
     }
@@ -57,7 +58,10 @@ impl<B: Buffer> Core<B> {
 
     /// Evicts before the space is needed.
     pub(crate) fn evict_in_advance(&mut self) {
-        if self.space.is_evicting || self.store.failed() || self.now_ms < self.space.next_check_at_ms {
+        if self.space.is_evicting
+            || self.store.failed()
+            || self.now_ms < self.space.next_check_at_ms
+        {
             return;
         }
         self.space.next_check_at_ms = self.now_ms + SPACE_CHECK_INTERVAL_MS;

@@ -10,7 +10,7 @@ use super::placement::Refusal;
 use super::replica::lead::Barrier;
 use super::upload::PutTask;
 use super::write::waits_for_batch;
-use super::{Buffer, Command, Core, PeerInfo, BUSY_RETRY_AFTER_MS};
+use super::{BUSY_RETRY_AFTER_MS, Buffer, Command, Core, PeerInfo};
 use ebb_dataplane_protocol::control::{
     BATCH_MAX, Control, ControlReply, FlushDone, SealItem, SealedItem, WindowEntry,
 };

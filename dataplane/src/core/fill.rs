@@ -14,10 +14,10 @@
 //! served.
 
 use super::parts::Filler;
-use super::pending::{AsmId, FillNo, Pending, Waiter, WriteKey};
+use super::pending::{AssemblyId, FillTaskId, Pending, Waiter, WriteKey};
 use super::placement::Refusal;
 use super::warm::WarmId;
-use super::{Buffer, Command, FetchError, Job, Purpose, BufferWaiter, Work};
+use super::{Buffer, BufferWaiter, Command, FetchError, Job, Purpose, Work};
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{

@@ -7,7 +7,7 @@
 
 use super::batch_cache::BatchCache;
 use super::io::Io;
-use super::pending::{JournalStep, MoveTo, Pending};
+use super::pending::{JournalStep, Pending, RelocationRead};
 use super::{Buffer, Buffers, Command, Purpose, Token};
 use ebb_store::{
     AlignedBuf, BatchId, CheckpointStep, CheckpointToken, JournalBatch, RelocationMove, Store,

@@ -70,13 +70,14 @@ use ebb_store::Store;
 use grants::Grants;
 use lru::Lru;
 use pending::{
-    AsmId, ControlId, FillNo, Pending, ReplyTo, UploadId, WAIT_TIMEOUT_MS, Waiter, WriteKey,
+    AssemblyId, ControlId, FillTaskId, Pending, ReplyTo, UploadId, WAIT_TIMEOUT_MS, Waiter,
+    WriteKey,
 };
 use placement::{Placement, Refusal};
 pub use scrub::{SCRUB_BYTES_PER_S, SCRUB_REST_S};
 use std::collections::{BTreeMap, VecDeque};
-use upload::{PutTask, Upload, UploadQueue};
 pub(crate) use upload::SMALL_PUT_RESERVE_BYTES;
+use upload::{PutTask, Upload, UploadQueue};
 use warm::{WarmId, WarmTask};
 use write::WriteTask;
 

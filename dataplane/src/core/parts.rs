@@ -4,18 +4,18 @@
 //! the core resumes them afterwards.
 //! [`Journal`] is defined in `journal.rs`, and [`Primary`] and [`Follower`] in `replica/`.
 
-use super::fill::{Fills, FillProgress, Target};
+use super::fill::{FillProgress, Fills, Target};
 use super::grants::Grants;
 use super::io::Io;
 use super::journal::{self, Journal};
 use super::lru::Lru;
-use super::pending::{FillNo, Waiter};
 use super::peer_read::PeerReadState;
+use super::pending::{FillTaskId, Waiter};
 use super::placement::{Placement, Refusal};
-use super::replica::{Follower, Outcome, Primary};
+use super::replica::{Follower, Primary, ReplicationOutcome};
 use super::space::Space;
-use super::write::BUSY_RETRY_AFTER_MS;
-use super::{Buffer, Buffers, Core, BUSY_RETRY_AFTER_MS, BufferWaiter};
+use super::write::NO_SPACE_RETRY_AFTER_MS;
+use super::{BUSY_RETRY_AFTER_MS, Buffer, BufferWaiter, Buffers, Core};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{InodeId, PgId, Status};
 use ebb_store::{BLOCK, Store, Ticket};

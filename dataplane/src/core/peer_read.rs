@@ -17,7 +17,7 @@
 
 use super::assembly::{AssembledBlocks, AssemblyConsumer, BlockRangeRequest};
 use super::parts::Filler;
-use super::pending::{FillNo, Pending, ReplyTo};
+use super::pending::{FillTaskId, Pending, ReplyTo};
 use super::placement::Refusal;
 use super::{Answer, Buffer, Call, Channel, Command, Core, PeerError, Purpose, Reply, Want};
 use ebb_dataplane_protocol::checksum::crc32c;

@@ -5,9 +5,9 @@
 //! (PROTOCOL §4). Nothing is journaled if the layout has no truncates and the store has no layout
 //! of the inode: reads name the content id, so older clean data is never used.
 
-use super::pending::ReplyTo;
 use super::control::{ReplyKind, Step};
 use super::grants::{LayoutFreshness, base_layout_of};
+use super::pending::ReplyTo;
 use super::placement::Refusal;
 use super::{Buffer, Core, PeerInfo};
 use ebb_dataplane_protocol::control::FlushDone;

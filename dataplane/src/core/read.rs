@@ -1,10 +1,10 @@
 //! Clients' reads. A read is admitted, its blocks are collected, lease and epoch are checked again,
 //! and the reply carries whole blocks.
 
-use super::pending::{ReplyTo, Waiter};
-use super::{Buffer, Core, PeerInfo, Purpose, Reply};
 use super::assembly::{AssembledBlocks, AssemblyConsumer, BlockRangeRequest};
+use super::pending::{ReplyTo, Waiter};
 use super::placement::{PlacementClaim, Refusal};
+use super::{Buffer, Core, PeerInfo, Purpose, Reply};
 use ebb_dataplane_protocol::data::{DataContext, encode_checksums};
 use ebb_dataplane_protocol::header::{FLAG_MISSED, FLAG_PREFETCH, FLAG_RANDOM, FLAG_SEQUENTIAL};
 use ebb_dataplane_protocol::{ByteRange, RequestId, Status};

@@ -9,7 +9,7 @@ use super::fill::Target;
 use super::grants::base_layout_of;
 use super::pending::ReplyTo;
 use super::placement::Refusal;
-use super::{Buffer, Core, BUSY_RETRY_AFTER_MS};
+use super::{BUSY_RETRY_AFTER_MS, Buffer, Core};
 use ebb_dataplane_protocol::control::ControlReply;
 use ebb_dataplane_protocol::{
     ByteRange, CHUNK_BYTES, ChunkIndex, FileLayout, Grant, InodeId, Opcode, Status,

@@ -14,7 +14,7 @@
 
 use super::pending::{Pending, ReplyTo, WAIT_TIMEOUT_MS, Waiter, WriteKey};
 use super::placement::{PlacementClaim, Refusal};
-use super::{Buffer, Command, Core, PeerInfo, Purpose, BUSY_RETRY_AFTER_MS, PlacementClaim};
+use super::{BUSY_RETRY_AFTER_MS, Buffer, BufferWaiter, Command, Core, PeerInfo, Purpose};
 use ebb_dataplane_protocol::checksum::{block_pieces, crc32c};
 use ebb_dataplane_protocol::data::{DataContext, WriteReply, decode_checksums};
 use ebb_dataplane_protocol::header::FLAG_JOB;

@@ -482,7 +482,8 @@ impl Store {
         if self.failed {
             return Err(WriteError::Failed);
         }
-        if !self.journal.has_capacity(JournalQuota::Data, self.reserved_journal_pages + data_pages) {
+        if !self.journal.has_capacity(JournalQuota::Data, self.reserved_journal_pages + data_pages)
+        {
             return Err(WriteError::Wait(WaitFor::Journal));
         }
         if self.journal.is_backlogged() {

@@ -198,9 +198,10 @@ impl FairQueue {
             queues,
         } = &mut *state;
         let mut chosen = Vec::new();
-        while *running_requests < self.permits_max {
-            let may_run =
-                |account: &QueueOwner| has_capacity(self.permits_max, *running_requests, queues[account].running_requests);
+        while *running < self.permits_max {
+            let may_run = |account: &QueueOwner| {
+                has_capacity(self.permits_max, *running, queues[account].running_requests)
+            };
             let next = order.iter().position(may_run).and_then(|at| order.remove(at));
             let Some(account) = next else { break };
             let queue = queues.entry(account).or_default();

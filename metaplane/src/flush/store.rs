@@ -105,7 +105,11 @@ impl Flusher {
     }
 
     fn plan_has_enforced_condition(&self, plan: &StorePlan) -> bool {
-        has_enforced_condition(&self.objects.conditions(), Some(plan.upload_method()), &plan.condition)
+        has_enforced_condition(
+            &self.objects.conditions(),
+            Some(plan.upload_method()),
+            &plan.condition,
+        )
     }
 
     /// Returns the S3 client to use for a COPY or a DELETE without an enforced condition. The

@@ -6,7 +6,7 @@
 
 use crate::base::fs_error;
 use crate::service::Service;
-use crate::service::check::{CheckState, RunningCheck};
+use crate::service::check::{FsckRun, FsckState};
 use ebb_dataplane_protocol::control::{Control, ControlReply};
 use ebb_dataplane_protocol::{CoreRef, PgId};
 use ebb_metaplane_protocol::check::{BATCH_MAX, CheckProgress, Stray, Strays};

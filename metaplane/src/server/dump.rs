@@ -15,12 +15,12 @@ impl Service {
     /// Returns one page of a metadata dump. With `from` = `None`, takes a new snapshot and returns
     /// its first page; otherwise continues at the given dump number and position.
     pub(super) async fn dump(&self, from: Option<(u64, Vec<u8>)>) -> FsResult<DumpPage> {
-        let (number, walk) = match from {
+        let (dump_number, walk) = match from {
             None => (self.begin_dump().await?, None),
-            Some((number, at)) => {
+            Some((dump_number, at)) => {
                 let walk: Walk = codec::decode(&at)
                     .map_err(|_| FsError::Invalid("invalid position in a dump".into()))?;
-                (number, Some(walk))
+                (dump_number, Some(walk))
             }
         };
         let frozen_state = self.current_dump.snapshot(dump_number).ok_or_else(|| {
@@ -28,7 +28,7 @@ impl Service {
         })?;
         let cluster = self.cluster.to_string();
         let page = tokio::task::spawn_blocking(move || {
-            read_dump_page(&frozen_state, number, walk, cluster)
+            read_dump_page(&frozen_state, dump_number, walk, cluster)
         })
         .await;
         let page = page.map_err(|e| FsError::Io(e.to_string()))??;

@@ -6,10 +6,10 @@
 //! calls.
 
 use crate::base::fs_error;
-use crate::service::{Call, Service};
-use ebb_dataplane_protocol::{GrantMode, InodeId, SessionId, SignedGrant};
 use crate::bucket::DELETE_DENIED_MESSAGE;
 use crate::bucket::owner::BUCKET_LOST_MESSAGE;
+use crate::service::{Call, Service};
+use ebb_dataplane_protocol::{GrantMode, InodeId, SessionId, SignedGrant};
 use ebb_metaplane_protocol::command::{OpOutcome, ShardCommand};
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::lease::Changed;

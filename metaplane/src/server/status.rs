@@ -273,7 +273,7 @@ impl Service {
             s3_error: self.objects.s3_health.last_error(),
             s3_failing,
             meta_sync_ms,
-            totals,
+            totals: cluster_totals,
             jobs: counts.jobs,
             shutting_down: counts.shutting_down,
             read_only: bucket.read_only,

@@ -58,8 +58,9 @@ impl FsckRun {
                 (_, Err(e)) => Err(e.to_string()),
             };
             let mut state = self.state();
-            let capacity =
-                UNFETCHED_FINDINGS_MAX.saturating_sub(state.progress.findings.len()).min(found.len());
+            let capacity = UNFETCHED_FINDINGS_MAX
+                .saturating_sub(state.progress.findings.len())
+                .min(found.len());
             state.progress.unnamed += (found.len() - capacity) as u64;
             state.progress.findings.extend(found.drain(..).take(capacity));
             state.progress.checked = check.checked();

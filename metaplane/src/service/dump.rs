@@ -24,7 +24,11 @@ impl CurrentDump {
     pub(crate) fn begin(&self, frozen_state: FrozenState) -> FsResult<u64> {
         let dump_number = {
             let mut slot = lock_slot(&self.0);
-            if slot.snapshot_and_last_use.as_ref().is_some_and(|(_, asked)| asked.elapsed() < DUMP_IDLE_TIMEOUT) {
+            if slot
+                .snapshot_and_last_use
+                .as_ref()
+                .is_some_and(|(_, asked)| asked.elapsed() < DUMP_IDLE_TIMEOUT)
+            {
                 let why = "another dump is running".into();
                 return Err(FsError::Again { retry_after_ms: 1_000, why });
             }

@@ -85,7 +85,8 @@ impl LockWaits {
             *swept = Some(now);
         }
         let own = closing_by_user.entry(user).or_default();
-        if closing.len() < RECENT_CLOSES_MAX && has_capacity(RECENT_CLOSES_MAX, closing.len(), *own) {
+        if closing.len() < RECENT_CLOSES_MAX && has_capacity(RECENT_CLOSES_MAX, closing.len(), *own)
+        {
             let close = RecentClose { user, expires_at: now + UNLOCK_AFTER_CLOSE_WAIT_MAX };
             *own += usize::from(closing.insert((inode, session), close).is_none());
         }

@@ -47,7 +47,7 @@ pub(crate) struct Service {
     pub(crate) sessions: sessions::SessionRenewals,
     /// How much of this process's stall time was already added to the holds of jobs.
     pub(crate) stall_time_added_to_job_holds: tokio::sync::Mutex<std::time::Duration>,
-    pub(crate) shutdown_lease: shutdown_lease::ShutdownLease,
+    pub(crate) shutdown_lease: shutdown::ShutdownLease,
     /// Why the controller chose the present number of nodes.
     pub(crate) resize_reason: Mutex<String>,
     /// The cluster's status samples and sizing decisions of the last hour, for the web page and
@@ -69,7 +69,7 @@ pub(crate) struct Service {
 impl Service {
     /// Name and value of each counter of this metadata shard.
     pub(crate) fn counters(&self) -> Vec<(String, u64)> {
-        let mut all = self.counts.named();
+        let mut all = self.counts.names_and_values();
         all.push(("kernel_waits".to_owned(), self.voter.leases().kernel_waits()));
         all
     }

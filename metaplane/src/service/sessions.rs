@@ -34,7 +34,11 @@ impl SessionRenewals {
 
     /// Returns those of `sessions`, all sessions of the state machine, that have expired. The lease
     /// of a session that is new here begins now. Sessions that aren't in the list are forgotten.
-    pub(crate) fn find_expired(&self, mut sessions: Vec<SessionId>, now: Instant) -> Vec<SessionId> {
+    pub(crate) fn find_expired(
+        &self,
+        mut sessions: Vec<SessionId>,
+        now: Instant,
+    ) -> Vec<SessionId> {
         let mut all = self.lock_renewals();
         *all = sessions.iter().map(|id| (*id, all.get(id).copied().unwrap_or(now))).collect();
         sessions.retain(|id| all.get(id).is_some_and(|renewed| *renewed + SESSION_TTL <= now));

@@ -5,8 +5,8 @@
 //! All lasting state is in the two state machines. So a new leader of either shard can continue
 //! from any step.
 
-use crate::service::{Call, Service};
 use crate::base::{StopSignal, again, fs_error};
+use crate::service::{Call, Service};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::command::{OpOutcome, Prepare, ShardCommand};
 use ebb_metaplane_protocol::op::RENAME_EXCHANGE;

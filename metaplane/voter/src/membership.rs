@@ -292,7 +292,7 @@ impl Voter {
         if !self.has_joint_membership() {
             return Ok(());
         }
-        self.change(ChangeMembers::AddVoterIds(BTreeSet::new()), true).await
+        self.change_membership(ChangeMembers::AddVoterIds(BTreeSet::new()), true).await
     }
 
     pub(crate) fn has_joint_membership(&self) -> bool {
@@ -380,7 +380,7 @@ impl Voter {
                     || v.heard_ms.is_some_and(|ms| u128::from(ms) < waited.as_millis())
             };
             let remain: Vec<&VoterStatus> =
-                all.iter().filter(|v| v.id != id && self.votes(v.id)).collect();
+                all.iter().filter(|v| v.id != id && self.is_voter(v.id)).collect();
             let answer = remain.iter().copied().filter(answered).count();
             if answer * 2 > remain.len() {
                 break voter.clone();

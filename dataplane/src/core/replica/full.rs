@@ -15,7 +15,7 @@
 //! its own flushes wait for that member too.
 
 use super::lead::Member;
-use super::{Follower, ReplicationOutcome, Primary, Replication};
+use super::{Follower, Primary, Replication, ReplicationOutcome};
 use crate::core::buffer::Buffer;
 use crate::core::placement::Refusal;
 use ebb_dataplane_protocol::{CoreRef, PgId, Status};

@@ -4,7 +4,7 @@
 //! epochs. A member is *required* if replies wait for its acks.
 
 use super::ops::{Candidates, Ops, Touches};
-use super::{Outcome, Primary, Replication};
+use super::{Primary, Replication, ReplicationOutcome};
 use crate::core::buffer::Buffer;
 use crate::core::call::{Answer, Call, Channel, LinkId, PeerError};
 use crate::core::event::Command;

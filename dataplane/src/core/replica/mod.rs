@@ -64,15 +64,15 @@ pub(super) struct Primary<'a, B> {
     pub(super) buffers: &'a mut dyn Buffers<B>,
     pub(super) io: &'a mut Io<B>,
     pub(super) stats: &'a mut CoreStats,
-    pub(super) retry_waiting: &'a mut bool,
+    pub(super) retry_waiting_writes: &'a mut bool,
     pub(super) placement: &'a Placement,
     pub(super) now_ms: u64,
-    pub(super) woken: Vec<(Waiter, Outcome)>,
+    pub(super) woken_waiters: Vec<(Waiter, ReplicationOutcome)>,
 }
 
 /// How the wait for the other members of a group has ended.
 #[derive(Clone, Copy)]
-pub(super) enum Outcome {
+pub(super) enum ReplicationOutcome {
     /// The required members have the awaited mutations, or a further part of them.
     Ready,
     /// This core is not the primary any more, and members may lack the mutation.

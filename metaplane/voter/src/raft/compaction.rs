@@ -247,12 +247,19 @@ impl Compaction {
 
     /// Purges what the snapshot covers. Keeps up to `lag` bytes of log for followers.
     async fn purge(&self, at: &LogProgress, lag: u64) -> io::Result<()> {
-        let start_of_newest =
-            |bytes| self.log.start_of_newest(LogSize { bytes, entries: FOLLOWER_LAG_SNAPSHOT_INTERVALS_MAX * LOG_ENTRIES_MAX });
+        let start_of_newest = |bytes| {
+            self.log.start_of_newest(LogSize {
+                bytes,
+                entries: FOLLOWER_LAG_SNAPSHOT_INTERVALS_MAX * LOG_ENTRIES_PER_SNAPSHOT_MAX,
+            })
+        };
         let wanted = start_of_newest(self.retained_bytes()).min(at.replicated_end_index);
-        let until = wanted.max(start_of_newest(lag.max(self.retained_bytes()))).min(at.snapshot_end_index);
-        let freed = self.log.size_between(self.log.retained_from(), until);
-        if freed.entries == 0 || freed.bytes < self.log_bytes_between_checks() && until < at.snapshot_end_index {
+        let until =
+            wanted.max(start_of_newest(lag.max(self.retained_bytes()))).min(at.snapshot_end_index);
+        let freed = self.log.size_between(self.log.first_kept_index(), until);
+        if freed.entries == 0
+            || freed.bytes < self.log_bytes_between_checks() && until < at.snapshot_end_index
+        {
             return Ok(());
         }
         self.raft.trigger().purge_log(until - 1).await.map_err(io::Error::other)?;

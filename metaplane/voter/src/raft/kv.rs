@@ -5,11 +5,11 @@
 //! returns nothing. The owner must call [`Reader::check`] or [`Writer::finish`] before it uses or
 //! sends any result.
 
+use super::layers::{KeyValuePair, Layers};
+use super::state::store_error;
 use crate::leases::{CommandId, SharedLeases, Waits};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::{Prepare, ShardCommand};
-use super::layers::{KeyValuePair, Layers};
-use super::state::store_error;
 use ebb_metaplane_protocol::{Command, CommandReply, LogEntry};
 use ebb_namespace::{Kv, KvRead, Machine, footprint};
 use redb::{ReadOnlyTable, StorageError};

@@ -196,7 +196,7 @@ impl LogStore {
         let vote = Arc::new(Mutex::new(vote));
         let dir = dir.to_owned();
         let (disk, requests_in_progress) = (Arc::clone(disk), options.requests_in_progress);
-        let retained_from = watch::Sender::new(0);
+        let first_kept_index = watch::Sender::new(0);
         Ok(Self {
             disk,
             dir,
@@ -204,11 +204,11 @@ impl LogStore {
             vote,
             jobs,
             writer,
-            outstanding,
+            unfinished_jobs: outstanding,
             requests_in_progress,
             gate,
             syncs,
-            retained_from,
+            first_kept_index,
         })
     }
 
