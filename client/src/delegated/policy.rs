@@ -56,9 +56,12 @@ impl DelegatedDir {
     }
 
     /// The inodes that the directory's return has to list. `None`: the return waits until they have
-    /// expired in the kernel, because no call waits for it, or because they are too many.
-    fn in_kernel_at_return(&self) -> Option<Vec<InodeId>> {
-        if !self.is_recalled {
+    /// expired in the kernel, because no request of this client can be waiting for it, or because
+    /// they are too many.
+    fn in_kernel_at_return(&self, has_request: bool) -> Option<Vec<InodeId>> {
+        // The leader may have changed these inodes by itself, and reads of other clients don't wait
+        // for a grace period. So another client's recall is no reason to return early.
+        if !(self.is_recalled && has_request) {
             return self.in_kernel.is_empty().then(Vec::new);
         }
         let inodes = BTreeSet::from_iter(self.in_kernel.iter().map(|(_, inode)| *inode));
@@ -337,7 +340,9 @@ impl<O: Observer> Delegated<O> {
             held.expire_in_kernel(now);
             if held.is_closing {
                 open.extend(held.open.keys().map(|file| (*dir, *file)));
-                let in_kernel = held.in_kernel_at_return().filter(|_| held.open.is_empty());
+                let in_kernel = held
+                    .in_kernel_at_return(!self.requests.is_empty())
+                    .filter(|_| held.open.is_empty());
                 due.extend(in_kernel.map(|inodes| (*dir, inodes)));
             }
         }

@@ -74,9 +74,9 @@ fn a_client_asks_for_a_delegation_although_each_request_is_slow() {
 }
 
 #[test]
-fn a_recalled_directory_is_returned_at_once_with_what_the_kernel_has_of_it() {
+fn a_directory_that_is_recalled_during_a_request_is_returned_at_once() {
     let (dir, now) = (dir_in(0), Instant::now());
-    let returns_with = |files: usize, recalled: Option<InodeId>, at: Instant| {
+    let returns_with = |files: usize, recalled: Option<InodeId>, has_request: bool, at: Instant| {
         let mut core = Delegated::new(Queue::new(0, BYTES_MAX), ());
         ask(&mut core, dir, now).expect("it asks");
         let mut inodes = BTreeSet::from([dir]);
@@ -87,17 +87,24 @@ fn a_recalled_directory_is_returned_at_once_with_what_the_kernel_has_of_it() {
             core.add_node(CachedInode { dir, attr, known, since: now, awaits_inline_data: false });
         }
         assert!(inodes.iter().all(|inode| core.allow_kernel_cache(*inode, now + IDLE)));
+        if has_request {
+            core.begin_request(&Touches::default(), None);
+        }
         recalled.into_iter().for_each(|recalled| core.recall(0, recalled));
+        // Closes the directory: a client that waits for a request isn't idle.
+        core.forget(dir);
         core.tend(at + IDLE);
         let listed = Change::returns_early(dir, Vec::from_iter(inodes));
         let changes = core.queue.take()?.changes;
         assert_eq!(changes.last(), Some(&Change::returns(ALL)));
         Some(changes.contains(&listed))
     };
-    assert_eq!(returns_with(3, Some(dir), now), Some(true));
-    assert_eq!(returns_with(IN_KERNEL_MAX - 1, Some(ALL), now), Some(true));
-    for (files, recalled) in [(3, None), (IN_KERNEL_MAX, Some(dir))] {
-        assert_eq!(returns_with(files, recalled, now), None, "it waits for the kernel");
-        assert_eq!(returns_with(files, recalled, now + KERNEL_CACHE_TTL), Some(false));
+    assert_eq!(returns_with(3, Some(dir), true, now), Some(true));
+    assert_eq!(returns_with(IN_KERNEL_MAX - 1, Some(ALL), true, now), Some(true));
+    let waiting = [(3, None, true), (3, Some(dir), false), (IN_KERNEL_MAX, Some(dir), true)];
+    for (files, recalled, has_request) in waiting {
+        let at = |time| returns_with(files, recalled, has_request, time);
+        assert_eq!(at(now), None, "it waits for the kernel");
+        assert_eq!(at(now + KERNEL_CACHE_TTL), Some(false));
     }
 }

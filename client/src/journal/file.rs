@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// The first bytes of a journal. Its version changes with the encoding of any record or note.
-pub const JOURNAL_FORMAT: &str = "ebb-journal-4";
+pub const JOURNAL_FORMAT: &str = "ebb-journal-5";
 /// Size of a slot: the length of the record (4 bytes), and the record.
 const SLOT_BYTES: usize = 1 << 10;
 /// Size of an extent. Only the pages that were written take memory.

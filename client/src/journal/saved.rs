@@ -200,7 +200,11 @@ mod tests {
         assert!(change.len() + 4 <= most, "a batch fits into an extent");
         assert_eq!(
             (crate::journal::file::JOURNAL_FORMAT, crc32c(&[encoded.concat(), change].concat())),
-            ("ebb-journal-4", 3_630_260_628)
+            ("ebb-journal-5", 3_630_260_628)
         );
+        let change = Change::returns_early(InodeId(40), vec![InodeId(41), InodeId(42)]);
+        let (most, change) = (change.bytes(), codec::encode(&SavedChange { call, change }));
+        assert!(change.len() + 4 <= most, "a batch fits into an extent");
+        assert_eq!(crc32c(&change), 91_307_345);
     }
 }

@@ -218,7 +218,8 @@ impl Sim {
         }
         if op.moves {
             let from = usize::from(self.shard_of[op.dir]);
-            let in_grace = self.leaders[from].in_grace(session(author));
+            let mut in_grace = self.leaders[from].in_grace(session(author));
+            in_grace.retain(|inode| *inode == id(op.dir));
             if self.without != Break::NotCarried {
                 self.leaders[1 - from].begin_grace(session(author), &in_grace, self.now);
             }

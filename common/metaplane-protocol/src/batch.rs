@@ -6,6 +6,7 @@ use crate::op::Name;
 use crate::query::DirEntry;
 use ebb_dataplane_protocol::{InlineData, InodeId, Lineage, PgCount, SessionId};
 use rkyv::{Archive, Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// Maximum number of changes in one batch.
 pub const CHANGES_MAX: usize = 512;
@@ -28,8 +29,6 @@ pub const DELEGATED: &str = "delegated";
 const CHANGE_BYTES: usize = 160;
 /// Maximum number of inodes that one [`Act::Return`] lists.
 pub const IN_KERNEL_MAX: usize = 1_000;
-/// Maximum number of inodes that all returns of a batch can list within [`BYTES_MAX`].
-pub const IN_KERNEL_PER_BATCH_MAX: usize = BYTES_MAX / CHANGE_BYTES;
 const _: () = assert!((1 + IN_KERNEL_MAX) * CHANGE_BYTES <= TOKEN_BYTES_MAX);
 
 /// The attributes that the holder of a delegation decides.
@@ -188,6 +187,16 @@ impl Batch {
     /// Whether the batch is late: its changes were made in an earlier session than `sender`.
     pub fn is_late_in(&self, sender: SessionId) -> bool {
         ![SessionId(0), sender].contains(&self.session)
+    }
+
+    /// The inodes that its returns list, without duplicates. Those that don't fit into a batch of
+    /// `bytes_max` are left out.
+    pub fn in_kernel(&self, bytes_max: usize) -> BTreeSet<InodeId> {
+        let lists = self.changes.iter().filter_map(|change| match &change.act {
+            Act::Return { in_kernel } => Some(in_kernel),
+            _ => None,
+        });
+        lists.flatten().copied().take(bytes_max / CHANGE_BYTES).collect()
     }
 
     /// Splits the changes into slices. A slice is either one return, or consecutive other changes

@@ -412,8 +412,8 @@ pub enum ShardReply {
     Abandoned(AbandonReport),
     /// Counts.
     Counts(ShardCounts),
-    /// The payload: all records of what moves. Also the inodes on which the [`Renamer`] has a
-    /// grace period in the old shard (R171).
+    /// The payload: all records of what moves. Also those of its inodes on which the [`Renamer`]
+    /// has a grace period in the old shard (R171).
     Payload(Vec<u8>, Vec<InodeId>),
     /// Whether the transaction was committed.
     Decided(bool),

@@ -4,7 +4,9 @@
 use crate::base::fs_error;
 use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
-use ebb_metaplane_protocol::batch::{ALL, Act, Applied, Batch, Batched, IN_KERNEL_PER_BATCH_MAX};
+use ebb_metaplane_protocol::batch::{
+    ALL, Act, Applied, BYTES_MAX, Batch, Batched, TOKEN_BYTES_MAX,
+};
 use ebb_metaplane_protocol::lease::LEASE;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Op};
 use ebb_namespace::LookupState;
@@ -89,14 +91,14 @@ impl Service {
     /// Gives a grace period to the inodes that the holder's kernel may use after the batch has
     /// returned their directories (R171). Takes them out of the batch.
     fn begin_grace_of_returns(&self, session: SessionId, batch: &mut Batch) -> FsResult<()> {
-        let mut inodes = Vec::new();
+        let bytes_max = if session.is_of_token() { TOKEN_BYTES_MAX } else { BYTES_MAX };
+        let inodes = Vec::from_iter(batch.in_kernel(bytes_max));
         for change in &mut batch.changes {
             if let Act::Return { in_kernel } = &mut change.act {
-                inodes.append(in_kernel);
+                in_kernel.clear();
             }
         }
         if !inodes.is_empty() {
-            inodes.truncate(IN_KERNEL_PER_BATCH_MAX);
             // A client must not delay changes of inodes that it has no right to.
             let own = self.voter.peek(|_, r| r.delegated_among(session, &inodes));
             self.voter.leases().begin_grace(session, &own.map_err(fs_error)??);

@@ -44,7 +44,7 @@ use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::token::Claims;
 use ebb_dataplane_protocol::{InlineData, Opcode, RequestId, SessionId, Status, codec};
-use ebb_metaplane_protocol::batch::CHANGES_MAX;
+use ebb_metaplane_protocol::batch::{CHANGES_MAX, TOKEN_BYTES_MAX};
 use ebb_metaplane_protocol::lease::{DROPPED_MAX, LEASE, RETURNED_MAX};
 use ebb_metaplane_protocol::{
     AdminCall, Command, CommandReply, FsError, FsResult, Op, Query, QueryReply, Request, Response,
@@ -241,7 +241,9 @@ fn permits_of<'t>(
             ..
         } => COSTLY_REQUEST_PERMITS,
         Request::Mutate { op: Op::Batch(batch), .. } => {
-            COSTLY_REQUEST_PERMITS + batch.changes.len().min(CHANGES_MAX) as u32 / 2
+            // The check of an inode in a return costs about half as much as a change.
+            let changes = batch.changes.len() + batch.in_kernel(TOKEN_BYTES_MAX).len() / 2;
+            COSTLY_REQUEST_PERMITS + changes.min(CHANGES_MAX) as u32 / 2
         }
         Request::Mutate { op, .. } if let Some(data) = op.inline_data() => {
             1 + (data.0.len() >> 12) as u32

@@ -139,10 +139,13 @@ impl Service {
             }
             ShardCall::Prepare(p, by) => {
                 let _own = self.on_behalf_of(by, p.tx);
+                let tx = p.tx;
                 let payload = self.prepare_rename(p).await?;
                 let mut in_grace = self.voter.leases().in_grace(by.session);
-                // The root never moves, and each shard has a part of it.
-                in_grace.retain(|inode| *inode != InodeId::ROOT);
+                if !in_grace.is_empty() {
+                    let moved = self.voter.peek(|_, r| r.moved_by(tx)).map_err(fs_error)??;
+                    in_grace.retain(|inode| moved.contains(inode));
+                }
                 ShardReply::Payload(payload, in_grace)
             }
             ShardCall::Finish(tx, committed, by) => {

@@ -253,6 +253,13 @@ impl Reader<'_> {
         Ok(dirs)
     }
 
+    /// The inodes that a prepared transaction moves.
+    pub fn moved_by(&self, tx: u128) -> FsResult<BTreeSet<InodeId>> {
+        let Some(prepared) = self.prepared(tx)? else { return Ok(BTreeSet::new()) };
+        let Some(root) = self.find_inode(prepared.root)? else { return Ok(BTreeSet::new()) };
+        Ok(BTreeSet::from_iter(self.subtree(&root)?))
+    }
+
     /// Messages in the outbox, oldest first.
     pub fn messages(&self, limit: usize) -> FsResult<Vec<OutboxMessage>> {
         let all = self.scan_prefix(&[OUTBOX], None, limit);

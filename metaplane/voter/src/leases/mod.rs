@@ -98,13 +98,14 @@ impl SharedLeases {
     /// Changes the leases, and updates the flags.
     fn with<T>(&self, f: impl FnOnce(&mut LeaseState) -> T) -> T {
         let mut state = self.state();
-        let (before, kernel_waits) = (state.leases.change_count(), state.leases.kernel_waits());
+        let (before, timer) = (state.leases.change_count(), state.leases.first_timer());
         let result = f(&mut state);
         let after = state.leases.change_count();
         self.idle.store(state.leases.is_idle(), Ordering::SeqCst);
         self.changes.store(after > 0, Ordering::SeqCst);
-        // A new wait for a kernel may end before the lease for which a reply sleeps.
-        if after < before || state.leases.kernel_waits() > kernel_waits {
+        // Replies sleep until the first timer or lease ends, so an earlier timer has to wake them.
+        let is_earlier = |first| timer.is_none_or(|timer| first < timer);
+        if after < before || state.leases.first_timer().is_some_and(is_earlier) {
             self.settled.notify_waiters();
         }
         result

@@ -45,8 +45,10 @@ struct Change {
     /// Inodes that the commands and queries waiting for this change have read. A command that
     /// changes one of them has to wait, too.
     read: HashSet<InodeId>,
-    /// Number of unconfirmed recalls, and of the change's entries in [`Leases::timers`].
+    /// Number of unconfirmed recalls. The timer counts as one.
     recalls: usize,
+    /// The end of the change's wait for kernels, which is also in [`Leases::timers`].
+    timer: Option<Instant>,
     /// The session whose call waits for the command.
     author: Option<SessionId>,
     /// The inodes that the author has changed, and nobody else since. The change doesn't wait for
@@ -225,10 +227,29 @@ impl Leases {
         let Some(change) = self.changes.get_mut(&recall.change) else { return };
         if change.author == Some(session) && change.only_by_author.contains(&recall.inode) {
             self.grace.begin(session, recall.inode, end);
-        } else if self.timers.insert((end, recall.change)) {
-            change.recalls += 1;
-            self.kernel_waits += 1;
+        } else {
+            self.wait_for_kernel(recall.change, end);
         }
+    }
+
+    /// Keeps a change pending until `end` at least.
+    fn wait_for_kernel(&mut self, number: u64, end: Instant) {
+        let Some(change) = self.changes.get_mut(&number) else { return };
+        match change.timer {
+            Some(earlier) if end <= earlier => return,
+            Some(earlier) => _ = self.timers.remove(&(earlier, number)),
+            None => {
+                change.recalls += 1;
+                self.kernel_waits += 1;
+            }
+        }
+        change.timer = Some(end);
+        self.timers.insert((end, number));
+    }
+
+    /// When the first wait for a kernel ends.
+    pub fn first_timer(&self) -> Option<Instant> {
+        self.timers.first().map(|(end, _)| *end)
     }
 
     /// Gives a session a grace period on these inodes (R171). Must come before the command that
@@ -352,22 +373,22 @@ impl Leases {
                 waits.push(*id);
             }
         }
-        let recalls = self.recall(without(apart, written), exemption, now);
-        waits.extend(self.begin_change(recalls, author, read, written, apart));
-        let recalls =
+        let (recalls, grace_end) = self.recall(without(apart, written), exemption, now);
+        waits.extend(self.begin_change(recalls, grace_end, author, read, written, apart));
+        let (recalls, grace_end) =
             self.recall(apart.into_iter().filter(|dir| written.contains(dir)), exemption, now);
-        waits.extend(self.begin_change(recalls, author, read, written, None));
+        waits.extend(self.begin_change(recalls, grace_end, author, read, written, None));
         waits
     }
 
     /// Recalls inodes from all caches, for the change that gets the next number. Returns the number
-    /// of recalls. A wait for grace periods counts as one.
+    /// of recalls, and the end of the grace periods that the change has to wait for.
     fn recall(
         &mut self,
         inodes: impl Iterator<Item = InodeId>,
         exemption: Option<RecallExemption<'_>>,
         now: Instant,
-    ) -> usize {
+    ) -> (usize, Option<Instant>) {
         let number = self.last + 1;
         let (mut recalls, mut grace_end, author) = (0, None, self.author(exemption));
         for inode in inodes {
@@ -395,27 +416,27 @@ impl Leases {
                 }
             }
         }
-        if let Some(end) = grace_end.filter(|end| now < *end) {
-            self.timers.insert((end, number));
-            self.kernel_waits += 1;
-            recalls += 1;
-        }
-        recalls
+        (recalls, grace_end.filter(|end| now < *end))
     }
 
-    /// Begins a change if it has recalls, and returns its number.
+    /// Begins a change if it has to wait, and returns its number.
     fn begin_change(
         &mut self,
         recalls: usize,
+        grace_end: Option<Instant>,
         author: Option<SessionId>,
         read: &[InodeId],
         written: &[InodeId],
         left_out: Option<InodeId>,
     ) -> Option<u64> {
-        let number = (recalls > 0).then(|| self.number())?;
+        let number = (recalls > 0 || grace_end.is_some()).then(|| self.number())?;
         let [inodes, read] = [written, read].map(|inodes| without(left_out, inodes).collect());
         let only_by_author = author.map_or_else(HashSet::default, |_| HashSet::clone(&inodes));
-        self.changes.insert(number, Change { inodes, read, recalls, author, only_by_author });
+        let change = Change { inodes, read, recalls, timer: None, author, only_by_author };
+        self.changes.insert(number, change);
+        if let Some(end) = grace_end {
+            self.wait_for_kernel(number, end);
+        }
         Some(number)
     }
 
@@ -457,13 +478,14 @@ impl Leases {
     /// kernel.
     pub fn next_end(&self) -> Option<Instant> {
         let leases = self.clients.values().filter(|c| !c.recalls.is_empty()).map(|c| c.until);
-        leases.chain(self.timers.first().map(|(end, _)| *end)).min()
+        leases.chain(self.first_timer()).min()
     }
 
     fn expire_timers(&mut self, now: Instant) {
         self.grace.expire(now);
         while let Some(&(_, change)) = self.timers.first().filter(|(end, _)| *end <= now) {
             self.timers.pop_first();
+            self.changes.entry(change).and_modify(|change| change.timer = None);
             self.recall_done(change);
         }
     }
