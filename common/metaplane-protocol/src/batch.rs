@@ -7,6 +7,7 @@ use crate::op::Name;
 use crate::query::DirEntry;
 use ebb_dataplane_protocol::{InlineData, InodeId, Lineage, PgCount, SessionId};
 use rkyv::{Archive, Deserialize, Serialize};
+use std::collections::BTreeSet;
 
 /// Maximum number of changes in one batch.
 pub const CHANGES_MAX: usize = 512;
@@ -200,6 +201,16 @@ impl Batch {
     /// Whether the batch is late: its changes were made in an earlier session than `sender`.
     pub fn is_late_in(&self, sender: SessionId) -> bool {
         ![SessionId(0), sender].contains(&self.session)
+    }
+
+    /// The inodes that its returns list, without duplicates. Those that don't fit into a batch of
+    /// `bytes_max` are left out.
+    pub fn in_kernel(&self, bytes_max: usize) -> BTreeSet<InodeId> {
+        let lists = self.changes.iter().filter_map(|change| match &change.act {
+            Act::Return { in_kernel } => Some(in_kernel),
+            _ => None,
+        });
+        lists.flatten().copied().take(bytes_max / CHANGE_BYTES).collect()
     }
 
     /// Splits the changes into slices. A slice is either one return, or consecutive other changes

@@ -434,8 +434,8 @@ pub enum ShardReply {
     Abandoned(AbandonReport),
     /// The metadata shard's statistics.
     Counts(ShardCounts),
-    /// The encoded records of all inodes that a prepared rename moves to the other metadata shard. Also the inodes on which the [`Renamer`] has a
-    /// grace period in the old shard (R171).
+    /// The encoded records of all inodes that a prepared rename moves to the other metadata shard. Also those of its inodes on which the [`Renamer`]
+    /// has a grace period in the old shard (R171).
     Payload(Vec<u8>, Vec<InodeId>),
     /// Whether the transaction was committed.
     Decided(bool),
