@@ -210,7 +210,7 @@ impl Batch {
             Act::Return { in_kernel } => Some(in_kernel),
             _ => None,
         });
-        lists.flatten().copied().take(bytes_max / CHANGE_BYTES).collect()
+        lists.flatten().copied().take(bytes_max / CHANGE_OVERHEAD_BYTES).collect()
     }
 
     /// Splits the changes into slices. A slice is either one return, or consecutive other changes
