@@ -25,8 +25,9 @@ impl Deref for Cli {
 }
 
 impl Cli {
-    /// Ignores empty values (`EBB_DIR=`). For `ebb mount`, moves the arguments of mount(8) to the
-    /// global options: SOURCE, and the mount options `key_file=FILE` and `token_file=FILE`.
+    /// Returns the parsed command line in normal form. Empty values (`EBB_DIR=`) become unset. For
+    /// `ebb mount`, the arguments in the style of mount(8) become global options: SOURCE, and the
+    /// mount options `key_file=FILE` and `token_file=FILE`.
     pub(crate) fn completed(mut self) -> Self {
         self.target = self.target.completed();
         let Command::Mount(mount) = &mut self.command else { return self };
@@ -153,7 +154,7 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// The arguments that are paths of files.
+    /// Returns the command's arguments that are file paths, so that the caller can rewrite them.
     pub(crate) fn paths_mut(&mut self) -> Vec<&mut String> {
         match self {
             Self::Cp(args) => args.paths.iter_mut().collect(),

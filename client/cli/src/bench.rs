@@ -1,5 +1,5 @@
-//! `ebb bench`: starts `ebb-bench`, a separate program that a user who only stores files doesn't
-//! need.
+//! `ebb bench`: starts `ebb-bench`. The benchmarks are a separate program, because most users don't
+//! need them.
 
 use clap::Args;
 use ebb_cli::exit::CliError;
@@ -11,7 +11,7 @@ use std::process::Command;
 
 const PROGRAM: &str = "ebb-bench";
 
-/// `ebb bench`
+/// The command-line arguments of `ebb bench`.
 #[derive(Args, Debug)]
 pub(crate) struct Bench {
     /// Arguments of `ebb-bench`

@@ -3,7 +3,8 @@
 use crate::args::Cli;
 use clap::CommandFactory;
 
-/// Each heading with its commands. A command that is missing here fails a test.
+/// The headings of `ebb --help`, each with the commands listed under it. A test fails if a command
+/// is missing here.
 const HEADINGS: [(&str, &[&str]); 7] = [
     ("Start here", &["up", "mount", "status"]),
     ("Cluster", &["down", "scale", "node", "meta", "serve"]),

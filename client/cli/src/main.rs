@@ -50,8 +50,8 @@ fn main() -> std::process::ExitCode {
 
 /// Prepares the process for a command, and runs that command.
 fn execute(mut cli: Cli) -> Result<(), CliError> {
-    // Most commands create files that only their owner can read. But `ebb cp` keeps the user's
-    // umask, as cp does, and so do the commands that run another program.
+    // Most commands create files that only their owner can read. The exceptions keep the user's
+    // umask: `ebb cp`, like cp, and the commands that run another program.
     if !matches!(cli.command, Command::Cp(_) | Command::Job(_) | Command::Stats(_)) {
         serve::permissions::set_private_umask();
     }

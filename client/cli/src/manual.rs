@@ -6,7 +6,7 @@ use ebb_cli::exit::CliError;
 use std::io::Write;
 use std::path::Path;
 
-/// `ebb completions`
+/// Runs the command `ebb completions`.
 pub(crate) fn completions(shell: clap_complete::Shell) -> Result<(), CliError> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "ebb", &mut script);

@@ -10,17 +10,17 @@ use ebb_rpc::{Identity, MetaClient};
 use std::time::{Duration, Instant};
 use tonic::Status;
 
-/// Timeout of a call to the cluster. After a failure the kubelet and the sidecars repeat their own
-/// calls.
+/// Timeout of a call to the Ebbtide cluster. After a timeout, the kubelet or the CSI sidecar
+/// container retries its request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 const PAUSE: Duration = Duration::from_millis(100);
-/// Limit of the users that are added for one namespace. They are never removed, and the user table
-/// holds only some thousands.
+/// Maximum number of Ebbtide users that the driver adds for one Kubernetes namespace. Users are
+/// never removed, and the cluster's user table holds only some thousands.
 const ACCOUNTS_MAX: usize = 64;
 
 /// A client of the cluster with the operator's key.
 pub(crate) struct Cluster {
-    /// The metadata servers, separated by commas.
+    /// The addresses of the metadata servers, separated by commas.
     pub(crate) addresses: String,
     key: ClusterKey,
     meta: MetaClient,
@@ -106,7 +106,8 @@ impl Cluster {
         }
     }
 
-    /// A user's token for one volume.
+    /// Gets a token of `user` from the metadata leader, and restricts the token to `volume` and,
+    /// with `read_only`, to reading.
     pub(crate) async fn token(&self, user: &str, volume: &str, read_only: bool) -> Result<Token> {
         let AdminReply::Token(text) = self.admin(AdminCall::Token(user.to_owned())).await? else {
             return unexpected();
@@ -117,7 +118,8 @@ impl Cluster {
         Token::of_text(&text).and_then(narrow).map_err(|e| Status::internal(e.to_string()))
     }
 
-    /// Opens a session: with the token, or without one as the operator.
+    /// Opens a session with the cluster: with the rights of `token`, or as the operator if `token`
+    /// is `None`.
     pub(crate) async fn session(&self, token: Option<Token>) -> Result<Session> {
         let credential = token.map_or_else(|| self.key.clone().into(), Credential::from);
         let (addresses, config) =

@@ -15,7 +15,8 @@ use ebb_metaplane_protocol::user_table::{Change, Limits, VolumeStatus};
 use ebb_metaplane_protocol::xattr::{DURABILITY, REPLICAS};
 use tonic::Status;
 
-/// A longer name is replaced by its digest, because CSI wants an id of at most 128 bytes.
+/// Maximum length in bytes of a volume name that is used as it is. A longer name is replaced by its
+/// hash, because CSI allows at most 128 bytes for a volume id.
 const NAME_BYTES_MAX: usize = 48;
 
 pub(crate) struct Controller {
@@ -23,7 +24,8 @@ pub(crate) struct Controller {
     in_flight: InFlight,
 }
 
-/// The quota for a requested capacity. `u64::MAX`: no quota.
+/// Returns the volume quota in bytes for the capacity that a claim requests. `u64::MAX` means no
+/// quota.
 fn quota(range: &CapacityRange) -> Result<u64> {
     match (u64::try_from(range.required_bytes), u64::try_from(range.limit_bytes)) {
         (Ok(0), Ok(0)) => Ok(u64::MAX),
@@ -33,7 +35,8 @@ fn quota(range: &CapacityRange) -> Result<u64> {
     }
 }
 
-/// The capacity to report for a quota. 0 means unknown in CSI, and stands for no quota.
+/// Converts a quota in bytes to the capacity that CSI reports. No quota becomes 0, which means
+/// unknown in CSI.
 fn capacity(quota: u64) -> i64 {
     i64::try_from(quota).unwrap_or(0)
 }
@@ -89,8 +92,8 @@ impl Controller {
             make_directory(&session.0, &path, [(REPLICAS, replicas), (DURABILITY, durability)])
                 .await;
         if let Err(e) = made.map_err(failed) {
-            // The provisioner doesn't retry after this code, and forgets the volume. So clean up
-            // now.
+            // After `InvalidArgument` the CSI provisioner doesn't retry, and forgets the volume. So
+            // remove the half-created volume now.
             if e.code() == tonic::Code::InvalidArgument && found.is_none() {
                 self.remove(&session.0, &path).await?;
             }

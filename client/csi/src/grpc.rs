@@ -22,7 +22,8 @@ pub(crate) enum Service {
     Node(Arc<Node>),
 }
 
-/// Listens, and serves in the background.
+/// Listens on the Unix socket `socket`, and serves the gRPC calls of `service` in a background
+/// task.
 pub(crate) fn serve(socket: &Path, name: String, service: Service) -> std::io::Result<()> {
     let _ = std::fs::remove_file(socket);
     let (listener, served) = (tokio::net::UnixListener::bind(socket)?, Arc::new((name, service)));
@@ -122,7 +123,7 @@ impl<Q, R, F: Future<Output = Result<R>>, C: Fn(Q) -> F> tonic::server::UnarySer
     }
 }
 
-/// A call's future, which logs its failure.
+/// Wraps the future of a gRPC handler, and logs the error if the handler fails.
 struct Reply<F>(Pin<Box<F>>);
 
 impl<R, F: Future<Output = Result<R>>> Future for Reply<F> {
@@ -149,11 +150,12 @@ pub(crate) fn required<'a>(field: &str, value: &'a str) -> Result<&'a str> {
 #[derive(Default)]
 pub(crate) struct InFlight(Mutex<HashSet<String>>);
 
-/// Marks a volume or target path as in use, until it is dropped.
+/// Marks a volume or target path as in use by a gRPC call, until this guard is dropped.
 pub(crate) struct InFlightGuard<'a>(&'a InFlight, String);
 
 impl InFlight {
-    /// Fails with `Aborted` if another call is in progress for this name.
+    /// Marks the volume or target path `name` as in use. Fails with `Aborted` if another gRPC call
+    /// is in progress for that name.
     pub(crate) fn begin(&self, name: &str) -> Result<InFlightGuard<'_>> {
         match self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned()) {
             true => Ok(InFlightGuard(self, name.to_owned())),

@@ -20,16 +20,17 @@ messages! {
         name: String = (string, tag = "1"),
         vendor_version: String = (string, tag = "2"),
     }
-    /// The reply to each of the three calls for capabilities.
+    /// The reply to `GetPluginCapabilities`, `ControllerGetCapabilities` and `NodeGetCapabilities`.
     Capabilities {
         all: Vec<Capability> = (message, repeated, tag = "1"),
     }
-    /// A `oneof`: exactly one field is set.
+    /// One capability of the driver. This is a protobuf `oneof`: exactly one field is set.
     Capability {
         service: Option<Kind> = (message, optional, tag = "1"),
         expansion: Option<Kind> = (message, optional, tag = "2"),
     }
-    /// A message with one value of an enum.
+    /// Stands for each CSI message whose only field is an enum, such as a capability's type or a
+    /// volume's access mode.
     Kind {
         number: i32 = (int32, tag = "1"),
     }
@@ -107,16 +108,17 @@ messages! {
     }
 }
 
-/// Capabilities of the plugin.
+/// The numbers in `csi.proto` of the capabilities that `GetPluginCapabilities` reports.
 pub(crate) const CONTROLLER_SERVICE: i32 = 1;
 pub(crate) const ONLINE_EXPANSION: i32 = 1;
-/// Capabilities of the controller service.
+/// The numbers in `csi.proto` of the capabilities that `ControllerGetCapabilities` reports.
 pub(crate) const CREATE_DELETE_VOLUME: i32 = 1;
 pub(crate) const EXPAND_VOLUME: i32 = 9;
-/// A capability of the node service.
+/// The number in `csi.proto` of the capability that `NodeGetCapabilities` reports.
 pub(crate) const GET_VOLUME_STATS: i32 = 2;
-/// Access modes: SINGLE_NODE_READER_ONLY and MULTI_NODE_READER_ONLY.
+/// The numbers in `csi.proto` of the read-only access modes: SINGLE_NODE_READER_ONLY and
+/// MULTI_NODE_READER_ONLY.
 pub(crate) const READER_ONLY: [i32; 2] = [2, 3];
-/// Units of a volume's usage.
+/// The numbers in `csi.proto` of the units in which a volume's usage is reported.
 pub(crate) const BYTES: i32 = 1;
 pub(crate) const INODES: i32 = 2;

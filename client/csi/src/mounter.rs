@@ -1,6 +1,7 @@
-//! The mounter: serves the mounts that the plugin sends, and holds their descriptors while there is
-//! no plugin (R139). The mounter never closes its link while it lives, because the plugin would
-//! conclude that it has died.
+//! The mounter: the unprivileged process that runs `ebb mount` for each FUSE mount that the CSI
+//! node plugin sends. It also keeps the mounts' descriptors open while the plugin is not running
+//! (R139). The mounter never closes its socket to the plugin, because the plugin would conclude
+//! that the mounter has died.
 
 use crate::servers::{Message, POLL_MS, SOCKET, Servers};
 use ebb_fuse::driver::Link;
@@ -9,8 +10,8 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Serves mounts until a stop signal. Then returns when there are no mounts, or when the plugin has
-/// agreed to take them over.
+/// Serves FUSE mounts until a stop signal arrives. After the signal, returns as soon as there are
+/// no mounts, or the node plugin has agreed to take the mounts over.
 pub(crate) fn run(directory: &Path, secret: &str, is_stopping: &AtomicBool) -> io::Result<()> {
     std::env::set_current_dir(directory)?;
     let _ = std::fs::remove_file(SOCKET);

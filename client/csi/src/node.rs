@@ -27,24 +27,26 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tonic::Status;
 
-/// A pod's job expires this long after its machine last renewed it.
+/// Lifetime of a pod's job (its scratch directory) after each renewal. The job expires if the pod's
+/// machine stops renewing it.
 const JOB_HOLD: Duration = Duration::from_secs(3_600);
-/// The expiry of a new job, until it is mounted into its pod and renewed.
+/// Lifetime of a newly created job, which covers the time until the job is mounted into its pod and
+/// first renewed.
 const NEW_JOB_HOLD: Duration = Duration::from_secs(300);
 /// Interval for renewing the jobs, and for removing unused mounts.
 const RENEW_EVERY: Duration = Duration::from_secs(60);
-/// The size that is reported for a volume without a quota.
+/// The size in bytes that is reported to Kubernetes for a volume without a quota.
 const UNLIMITED: u64 = 1 << 50;
 
 pub(crate) struct Node {
     pub(crate) machine: String,
     cluster: Cluster,
     supervisor: Arc<Supervisor>,
-    /// The directory of the mount points.
+    /// The directory that contains the mount points of this machine's FUSE mounts.
     mounts: PathBuf,
     in_flight: InFlight,
-    /// Mount points that running calls are about to use, and that must not be removed. Mounts are
-    /// made and removed under this lock.
+    /// Mount points that running publish calls are about to use, and that therefore must not be
+    /// unmounted. FUSE mounts are created and removed under this lock.
     reserved: Mutex<Vec<Weak<PathBuf>>>,
 }
 
@@ -52,21 +54,23 @@ fn internal_error(e: impl std::fmt::Display) -> Status {
     Status::internal(e.to_string())
 }
 
-/// The Ebbtide mount at a path, from the mount table. A `stat` would block while the cluster is
-/// unreachable.
+/// Finds the Ebbtide mount at `path` in the kernel's mount table. The table is used because a
+/// `stat` would block while the cluster is unreachable.
 fn mounted_at(path: &Path) -> Option<Mounted> {
     mount_table().into_iter().rfind(|(at, _)| at == path).map(|(_, mounted)| mounted)
 }
 
-/// The number of the job whose directory is the `root` of a bind mount.
+/// Returns the number of the job whose directory a bind mount shows. `root` is the bind mount's
+/// source directory, from the mount table.
 fn job_of(root: &str) -> Option<u64> {
-    // For a `subPath` the root is a directory below the job's, whose name the pod chooses. So use
-    // only the first component.
+    // Use only the first component below the jobs directory. With a Kubernetes `subPath`, `root`
+    // has further components, whose names the pod chooses and could make look like another job.
     let below = root.strip_prefix('/')?.strip_prefix(JOBS_PATH)?.strip_prefix('/')?;
     below.split('/').next()?.rsplit_once('-')?.1.parse().ok()
 }
 
-/// The target path of a request, in the canonical form that the mount table has.
+/// Returns a request's target path in canonical form, so that it can be compared with the mount
+/// table.
 fn target_of(volume_id: &str, path: &str) -> Result<PathBuf> {
     required("volume", volume_id)?;
     let path = Path::new(required("path", path)?);
@@ -81,15 +85,16 @@ fn detach(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Bind-mounts a directory of a FUSE mount at `target`. Blocks until the mount's server answers.
-/// Symbolic links are not followed: a user could make one that leads to a directory of the host.
+/// Bind-mounts the directory `folder` of the FUSE mount `source` at `target`. Blocks until the FUSE
+/// server answers. Symbolic links are not followed, because a user could create a link to a
+/// directory of the host.
 fn bind(source: &Path, folder: &str, target: &Path) -> io::Result<()> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = rustix::fs::open(source, flags, Mode::empty())?;
     let inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
     let directory = rustix::fs::openat2(root, folder, flags, Mode::empty(), inside)?;
-    // Raise the readahead only now: the kernel sets it when the server has answered its first
-    // request.
+    // Raise the kernel's readahead only now: the kernel overwrites the value when the FUSE server
+    // answers its first request.
     mounted_at(source).inspect(|mounted| raise_read_ahead(&mounted.device));
     DirBuilder::new().recursive(true).mode(0o750).create(target)?;
     let directory = format!("/proc/self/fd/{}", directory.as_raw_fd());
@@ -121,7 +126,8 @@ impl Node {
         self.reserved.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `NodePublishVolume`. It is idempotent: the kubelet repeats the call as long as the pod runs.
+    /// Handles `NodePublishVolume`: mounts a volume at a pod's target path. It is idempotent,
+    /// because the kubelet repeats the call as long as the pod runs.
     pub(crate) async fn publish(&self, request: Publish) -> Result<()> {
         let target = target_of(&request.volume_id, &request.target_path)?;
         let mut options = Options::of(&request.capability.clone().unwrap_or_default())?;
@@ -153,8 +159,8 @@ impl Node {
         // container sees the new mount when it restarts.
         detach(&target)?;
         if let Some((dead, pod)) = existing.zip(target.ancestors().nth(4)) {
-            // Detach the dead mount's `subPath` mounts, too: the kubelet recreates them only if
-            // they are gone.
+            // Also detach the `subPath` bind mounts of the dead mount, because the kubelet
+            // recreates a `subPath` mount only if it is gone.
             let is_dead = |at: &Path, m: &Mounted| {
                 m.device == dead.device && at.starts_with(pod.join("volume-subpaths"))
             };
@@ -171,7 +177,8 @@ impl Node {
         })
     }
 
-    /// Begins the job of an ephemeral inline volume, or finds the job that it has already.
+    /// Begins the job (a scratch directory) that backs a pod's ephemeral inline volume, or finds
+    /// the job if an earlier call began it.
     async fn job(&self, request: &Publish) -> Result<Access> {
         let hints = settings::hints(&request.context)?;
         let user = rights::user(&request.context);
@@ -179,7 +186,8 @@ impl Node {
         self.cluster.add_user(&user).await?;
         let token = self.cluster.token(&user, JOBS_PATH, false).await?;
         let session = self.cluster.session(Some(token)).await?;
-        // The volume's id differs for each pod, and stays the same after a reboot.
+        // The job's label includes a hash of the volume id, which differs for each pod and survives
+        // a reboot. So a repeated call finds the same job.
         let (pod, id) = (
             from_kubernetes(&request.context, "pod.name").unwrap_or_default(),
             digest(&request.volume_id),
@@ -229,8 +237,8 @@ impl Node {
     fn remove_unused(&self) {
         let mut reserved = self.reserved();
         reserved.retain(|point| point.strong_count() > 0);
-        // Read `reserved` before the mount table: a call that ends in between has made its bind
-        // mount by then.
+        // Read `reserved` before the mount table. A publish call that ends between the two reads
+        // has made its bind mount by then, so a mount in use always appears in one of the two.
         let (pinned, table) =
             (Vec::from_iter(reserved.iter().filter_map(Weak::upgrade)), mount_table());
         for point in
@@ -253,7 +261,8 @@ impl Node {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(internal_error(e)),
             _ => self.remove_unused(),
         }
-        // If the cluster is unreachable, the pod is removed anyway, and its job expires.
+        // End the pod's job, but don't fail if the cluster is unreachable: the pod must be removed
+        // anyway, and the job then expires by itself.
         if let Some(job) = job
             && let Ok(session) = self.cluster.session(None).await
             && let Err(error) = session.0.cluster().end_job(job).await

@@ -1,9 +1,10 @@
-//! Maps a pod to a user, and checks which volumes it may use (docs/change/PROTOCOL-USERS.md, R140).
+//! Maps a pod to an Ebbtide user, and checks which volumes the pod may use
+//! (docs/change/PROTOCOL-USERS.md, R140).
 //!
 //! A pod is the user `SERVICE-ACCOUNT@NAMESPACE`. The user `@NAMESPACE` owns the volumes that were
-//! created for a namespace's claims. If a PersistentVolume lists namespaces, pods of these
-//! namespaces may use it. If it lists none, a pod may use it if the volume is shared with the pod's
-//! user. Only administrators can change the list or the shares.
+//! created for a Kubernetes namespace's claims. If a PersistentVolume lists namespaces, pods of
+//! these namespaces may use the volume. If it lists none, a pod may use the volume only if the
+//! volume is shared with the pod's user. Only administrators can change the list or the shares.
 
 use crate::cluster::{Cluster, failed};
 use crate::grpc::Result;
@@ -14,10 +15,11 @@ use ebb_dataplane_protocol::token::USER_BYTES_MAX;
 use ebb_metaplane_protocol::user_table::{Change, Limits, Right, is_within};
 use tonic::Status;
 
-/// The attribute of a PersistentVolume with the namespaces that may use it.
+/// The name of the PersistentVolume attribute that lists the Kubernetes namespaces whose pods may
+/// use the volume.
 pub(crate) const NAMESPACES: &str = "namespaces";
 
-/// The owner of a namespace's volumes.
+/// Returns the name of the Ebbtide user who owns the volumes of a Kubernetes namespace.
 pub(crate) fn owner(namespace: &str) -> String {
     format!("@{namespace}")
 }
@@ -37,12 +39,13 @@ pub(crate) fn user(context: &Texts) -> Option<String> {
     Some(format!("{account}@{namespace}"))
 }
 
-/// The access that a pod is granted.
+/// The user, volume and directory with which a pod's mount is made, once the pod's access was
+/// allowed.
 pub(crate) struct Access {
     pub(crate) user: String,
-    /// The volume of Ebbtide, for the token.
+    /// The path of the Ebbtide volume to which the mount's token is restricted.
     pub(crate) volume: String,
-    /// The directory that the pod sees: the volume's, or one below it.
+    /// The directory that the pod sees: the volume's top directory, or a directory below it.
     pub(crate) folder: String,
 }
 
@@ -59,7 +62,8 @@ pub(crate) async fn admit(
     let folder = settings::folder(path.unwrap_or(id))?.to_owned();
     let found = cluster.volumes().await?.into_iter().find(|v| is_within(&folder, &v.path));
     let owner = found.as_ref().and_then(|volume| volume.owner.clone());
-    // The kubelet always names a pod. Other callers, such as csi-sanity, act as the volume's owner.
+    // Without a pod in the request, act as the volume's owner. The kubelet always names a pod, so
+    // this concerns only other callers, such as the test suite csi-sanity.
     let user = user(context).or(owner.clone());
     let user =
         user.ok_or_else(|| Status::not_found(format!("/{folder} is no volume with an owner")))?;

@@ -1,5 +1,6 @@
-//! The mounts of one machine: their descriptors, and the processes that serve them
-//! (docs/change/PROTOCOL-CLIENTS.md, R139). The plugin and the mounter each have such a table.
+//! The table of one machine's FUSE mounts: their descriptors, and the `ebb mount` processes that
+//! serve them (docs/change/PROTOCOL-CLIENTS.md, R139). The CSI node plugin and the mounter process
+//! each have such a table.
 
 use ebb_fuse::driver::{Link, UNSEEN_IS_DEAD, is_connected};
 use nix::sys::signal::{Signal, killpg};
@@ -13,25 +14,27 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Interval for polling the link and the servers, in ms.
+/// Interval in milliseconds for polling the socket between node plugin and mounter, and for
+/// checking whether FUSE servers have exited.
 pub(crate) const POLL_MS: u8 = 50;
-/// The name of the mounter's emptyDir volume, and that of its socket there.
+/// The name of the emptyDir volume of the mounter's pod. The mounter's socket is in that volume.
 pub(crate) const VOLUME: &str = "ebb-mounter";
 pub(crate) const SOCKET: &str = "socket";
-/// The uid and gid of a server, if root starts it.
+/// The uid and gid (nobody) under which a FUSE server runs if the root user starts it.
 const NOBODY: u32 = 65_534;
 /// The minimum time between two starts of a server that has exited with an error.
 const RESTART_PAUSE: Duration = Duration::from_secs(2);
-/// After this many consecutive failures the mount is given up, so that system calls fail instead of
-/// hanging.
+/// Maximum number of consecutive failures of a mount's FUSE server. After that the mount is
+/// aborted, so that system calls fail instead of hanging.
 const FAILURES_MAX: u32 = 10;
 /// A server that ran for this long resets the count of consecutive failures.
 const HEALTHY_AFTER: Duration = Duration::from_secs(90);
 
-/// The parameters of a mount's server.
+/// The arguments with which `ebb mount` is started for one FUSE mount.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Mount {
-    /// The name of the mount point. It is never reused.
+    /// The mount's id, which is also the name of its mount point's directory. An id is never
+    /// reused.
     pub(crate) id: String,
     /// A readable name, for the label of the mount's session.
     pub(crate) name: String,
@@ -40,21 +43,24 @@ pub(crate) struct Mount {
     pub(crate) options: String,
 }
 
-/// A message between the plugin and the mounter. An upgrade replaces one process after the other,
-/// so later versions must still understand these messages.
+/// A message between the CSI node plugin and the mounter process. An upgrade replaces one process
+/// after the other, so later versions must still understand these messages.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// The mounter's first message: the secret.
+    /// The mounter's first message, with the shared secret that authenticates the mounter to the
+    /// plugin.
     Hello(String),
-    /// A mount, with its device and its journal. The mounter serves those that it gets.
+    /// Passes a mount, along with the descriptors of its FUSE device and its journal file. The
+    /// mounter serves each mount that it receives.
     Mount(Mount),
-    /// The mounter has sent all its mounts.
+    /// Ends the list of mounts that the mounter sends after `Hello`.
     Listed,
-    /// The mounter has given this mount up.
+    /// The mounter has aborted the mount with this id, because its FUSE server kept failing.
     Failed(String),
     /// The mounter has got a stop signal, and asks whether it may exit.
     MayIGo,
-    /// The plugin's reply: it keeps running until it has handed the mounts to the next mounter.
+    /// The plugin's reply to `MayIGo`: the mounter may exit. The plugin keeps running until it has
+    /// passed the mounts to the next mounter.
     Go,
 }
 
@@ -112,11 +118,12 @@ impl Servers {
         }
     }
 
-    /// Reaps servers that have exited, and drops the mounts that were unmounted. With `serves`,
-    /// starts a server for each mount that has none. Returns the ids of the mounts that were given
-    /// up after too many failures.
+    /// Reaps FUSE servers that have exited, and drops the mounts that were unmounted. If `serves`
+    /// is set, starts a server for each mount that has none. Returns the ids of the mounts that
+    /// were given up after too many failures.
     pub(crate) fn supervise(&mut self, serves: bool) -> Vec<String> {
-        // This is process 1 of its container, so it reaps orphans, too.
+        // Wait for any child, not only for FUSE servers: this process is pid 1 of its container, so
+        // it must reap orphans, too.
         while let Ok(status) = waitpid(None, Some(WaitPidFlag::WNOHANG))
             && let Some(pid) = status.pid()
         {
@@ -153,8 +160,8 @@ impl Servers {
         failed
     }
 
-    /// Kills all servers. A hand-over is handled like a crash, so that there is only one recovery
-    /// path.
+    /// Kills all FUSE servers of this process, so that another process can take over the mounts.
+    /// The takeover looks like a crash on purpose, so that there is only one recovery path.
     pub(crate) fn stop(&mut self) {
         for pid in self.0.values_mut().filter_map(|served| served.server.take()) {
             let _ = killpg(pid, Signal::SIGKILL);
@@ -164,8 +171,8 @@ impl Servers {
 
 impl ServedMount {
     fn start(&self) -> io::Result<Pid> {
-        // Unlike the originals, these duplicates are inherited by children. Only one thread starts
-        // processes, so no other child gets them.
+        // Duplicate the descriptors without close-on-exec, so that `ebb mount` inherits them. Only
+        // one thread starts processes, so no other child gets the duplicates.
         let (device, journal) = (rustix::io::dup(&self.device)?, rustix::io::dup(&self.journal)?);
         let Mount { name, cluster, token, options, .. } = &self.mount;
         let mut command = Command::new(std::env::current_exe()?.with_file_name("ebb"));

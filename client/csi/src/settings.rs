@@ -28,7 +28,8 @@ pub(crate) fn known_values<'a, const N: usize>(
     }
 }
 
-/// An entry that Kubernetes has added.
+/// Returns the value of `csi.storage.k8s.io/NAME`, an entry that Kubernetes itself adds to a
+/// request's parameters.
 pub(crate) fn from_kubernetes<'a>(given: &'a Texts, name: &str) -> Option<&'a str> {
     given.get(&format!("{}{name}", ADDED[0])).map(String::as_str)
 }
@@ -84,7 +85,8 @@ impl Options {
     }
 }
 
-/// The hints in the attributes of an inline volume.
+/// Parses the attributes of a pod's ephemeral inline volume into the resource hints of the job that
+/// backs the volume.
 pub(crate) fn hints(given: &Texts) -> Result<JobHints> {
     let known = ["capacity", "peak", "concurrency", "latencySensitive"];
     let [capacity, peak, concurrency, latency] =

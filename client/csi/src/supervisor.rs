@@ -1,5 +1,5 @@
-//! The plugin's supervisor of the mounts: holds their descriptors, hands them to the mounter, and
-//! runs their servers itself while there is no mounter (R139).
+//! Supervises the FUSE mounts in the CSI node plugin: holds their descriptors, passes them to the
+//! mounter process, and runs the FUSE servers itself while there is no mounter (R139).
 //!
 //! The plugin can't just wait for the next mounter. The kubelet may wait minutes before it restarts
 //! a container, and never restarts a container whose last thread is blocked in a FUSE request.
@@ -17,16 +17,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Timeout for the first message on a candidate socket, which must carry the secret.
+/// Timeout for the first message on a socket that may be the mounter's. That message must carry the
+/// shared secret.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause between two searches for a mounter.
+/// Pause between two searches for the mounter's socket in the pods' volumes.
 const SEARCH_PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 struct MountsState {
     servers: Servers,
     mounter: Option<Arc<Link>>,
-    /// A mounter has listed its mounts, so `servers` has all mounts of this machine.
+    /// Whether a mounter has sent its list of mounts. Only then does `servers` have all mounts of
+    /// this machine.
     is_complete: bool,
 }
 
@@ -89,7 +91,8 @@ impl Supervisor {
         }
     }
 
-    /// Exchanges mounts with a new mounter: receives those that it has, and sends it all others.
+    /// Exchanges mounts with a newly connected mounter: receives the mounts that the mounter
+    /// already has, stops this process's FUSE servers, and sends the mounter all other mounts.
     fn hand_over(&self, link: Link) {
         let mut theirs = Vec::new();
         loop {
@@ -112,13 +115,14 @@ impl Supervisor {
     }
 }
 
-/// The search for the mounter's socket. The mounter may not use the host's directories, so its
-/// socket is in a volume of its pod. Any other pod can have a volume of the same name, and can make
-/// a call on it hang. So each candidate is tried by a thread of its own.
+/// The state of the search for the mounter's socket. The mounter may not use the host's
+/// directories, so its socket is in a volume of its pod. Any other pod can have a volume of the
+/// same name, and can make a connect to a socket there hang. So each candidate is tried in a
+/// separate thread.
 struct Search {
     tries: HashMap<PathBuf, JoinHandle<Option<Link>>>,
-    /// The digest of the secret. Digests are compared, so that the timing reveals nothing about the
-    /// secret.
+    /// The hash of the secret that the mounter must send. Hashes are compared, so that the
+    /// comparison's timing reveals nothing about the secret.
     digest: String,
 }
 
@@ -145,7 +149,8 @@ impl Search {
 fn connect(socket: &Path, wanted: &str) -> Option<Link> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let socket = rustix::fs::open(socket, flags, Mode::empty()).ok()?;
-    // Connect through the descriptor. The socket's full path would also be too long for an address.
+    // Connect through /proc/self/fd, so that no symbolic link is followed. The socket's full path
+    // would also be too long for a Unix socket address.
     let address = SocketAddrUnix::new(format!("/proc/self/fd/{}", socket.as_raw_fd()));
     let link = Link::connect(&address.ok()?).ok()?;
     link.set_timeout(Some(HELLO_TIMEOUT)).ok()?;

@@ -1,6 +1,7 @@
-//! Authentication and authorization (R126). s3s checks a request's signature with the secret from
-//! here. Each handler then checks the rights of its [`Caller`]: for each path before it is looked
-//! up, and for each inode that the handler reads, lists or changes.
+//! Authenticates and authorizes S3 requests (R126). The library s3s checks a request's signature,
+//! with the secret key that this module supplies. Each handler then checks the rights of its
+//! [`Caller`]: for each path before the path is looked up, and for each inode that the handler
+//! reads, lists or changes.
 
 use crate::error::from_client_error;
 use crate::front::RequestContext;
@@ -31,32 +32,34 @@ pub(crate) const OPERATOR: &str = "ebb:operator";
 const OPERATOR_KEY_PREFIX: &str = "EBBGW";
 /// How long a token's rights are cached, before the leader is asked again.
 const RIGHTS_AGE_MAX: Duration = Duration::from_secs(2);
-/// One user's concurrent calls to the leader: half of the limit of the gateway's connection.
+/// Maximum number of one user's concurrent calls to the metadata leader. This is half of what the
+/// gateway's shared connection allows.
 const CALLS_MAX: usize = 128;
-/// One user's concurrent listings. Each can take some MB of memory while it is built.
+/// Maximum number of one user's concurrent listings. Each listing can take several MB of memory
+/// while it is built.
 const LISTINGS_MAX: usize = 32;
-/// Limit of the cache of rights, in tokens.
+/// Maximum number of tokens whose rights are cached. A full cache is cleared.
 const KNOWN_MAX: usize = 4_096;
 
 /// The credentials of an S3 client.
 #[derive(Clone)]
 pub struct S3Key {
-    /// For `AWS_ACCESS_KEY_ID`.
+    /// The access key id, which S3 clients take from `AWS_ACCESS_KEY_ID`.
     pub access: String,
-    /// For `AWS_SECRET_ACCESS_KEY`.
+    /// The secret key, which S3 clients take from `AWS_SECRET_ACCESS_KEY`.
     pub secret: String,
 }
 
 impl S3Key {
-    /// The operator's key, which may do everything at a gateway. It is derived from the cluster's
-    /// key, and doesn't reveal it.
+    /// Returns the operator's S3 credentials, which may do everything at a gateway. They are
+    /// derived from the cluster key, and don't reveal the cluster key.
     pub fn of_operator(key: &ClusterKey) -> Self {
         let name = hex::encode_upper(&key.sign(&[b"ebb-gateway-access"])[..8]);
         let secret = hex::encode(key.sign(&[b"ebb-gateway-secret"]));
         Self { access: format!("{OPERATOR_KEY_PREFIX}{name}"), secret }
     }
 
-    /// The key with the rights of a token.
+    /// Returns the S3 credentials that have the same rights as `token`.
     pub fn of_token(token: &Token) -> Self {
         Self { access: token.claims().access_key(), secret: hex::encode(token.secret()) }
     }
@@ -67,7 +70,7 @@ pub fn is_gateway_key(access: &str) -> bool {
     access.starts_with(OPERATOR_KEY_PREFIX) || Claims::of_access_key(access).is_ok()
 }
 
-/// Seconds since 1970.
+/// Returns the current time in seconds since 1970.
 pub(crate) fn now_s() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs())
 }
@@ -84,7 +87,8 @@ pub(crate) struct Caller {
 /// The rights of a token, and when the leader was asked for them.
 type CachedRights = (Arc<Rights>, Instant);
 
-/// The rights that a request has, and those that it has used so far.
+/// The rights of a request's token, and the rights that the request has used so far. The request is
+/// aborted if the token loses a right that was used.
 struct RequestRights {
     known: CachedRights,
     used: BTreeSet<(VolumeId, Right)>,
@@ -108,7 +112,8 @@ impl Caller {
         self.limits.listings.acquire().await.ok()
     }
 
-    /// The user's share of the write buffer. `None` for the operator, who may use all of it.
+    /// Returns the user's quota of the gateway's write buffer. `None` for the operator, who may use
+    /// the whole buffer.
     pub(crate) fn writes(&self) -> Option<&Arc<WriteShare>> {
         self.token.as_ref().map(|_| &self.limits.writes)
     }
@@ -133,17 +138,17 @@ impl Caller {
         Ok(())
     }
 
-    /// Fails unless the caller has the `wanted` right at a path, which need not exist. This is
-    /// checked before any lookup, so that a token causes no lookup outside of its volumes, and
-    /// can't tell which keys exist there.
+    /// Fails unless the caller has the `wanted` right at the path `names`, which need not exist.
+    /// Handlers call this before any lookup, so that a token causes no lookup outside of its
+    /// volumes, and can't tell which keys exist outside of them.
     pub(crate) fn check_right_at(&self, names: &[String], wanted: Right) -> S3Result<()> {
         let Some(rights) = self.rights() else { return Ok(()) };
         let own = rights.volume_at(&names.join("/")).map(|volume| volume.right);
         Self::require(own.max(rights.everywhere), wanted)
     }
 
-    /// For a folder that the caller may not read: the names in it that lead to the caller's
-    /// volumes. `None` if the caller may read the folder itself.
+    /// Returns the entries that the caller may see in a folder above the caller's volumes: only the
+    /// names that lead to those volumes. Returns `None` if the caller may read the whole folder.
     pub(crate) fn names_towards_volumes(&self, names: &[String]) -> Option<Vec<String>> {
         let rights = self.rights().filter(|_| self.check_right_at(names, Right::Read).is_err())?;
         Some(rights.names_in(&names.join("/")).into_iter().map(str::to_owned).collect())
@@ -153,9 +158,11 @@ impl Caller {
 /// The operator's key, the cache of tokens' rights, and the users' limits.
 pub(crate) struct Access {
     operator: S3Key,
-    /// The cached rights, by the text of the token's claims without their expiry.
+    /// The cached rights of each token. The key is the text of the token's claims, without the
+    /// expiry time.
     known: Mutex<HashMap<String, CachedRights>>,
-    /// The limits of each user who has sent a request. The user table bounds their number.
+    /// The concurrency limits of each user who has sent a request. The map is bounded, because the
+    /// cluster's user table is.
     limits: Mutex<HashMap<String, Arc<UserLimits>>>,
 }
 
@@ -262,14 +269,15 @@ impl Gateway {
 }
 
 impl Tree {
-    /// See [`Gateway::recheck_rights`].
+    /// Refreshes the caller's cached rights if they are old. Fails if the token has expired, or has
+    /// lost a right that this request has used.
     pub(crate) async fn recheck_rights(&self) -> ebb_client::Result<()> {
         self.gateway.recheck_rights(&self.fs, &self.caller).await
     }
 
-    /// Makes a call to the leader, within the user's limit of concurrent calls. All users share one
-    /// connection, and a user could fill it with calls that wait, for example by keeping a
-    /// delegation.
+    /// Runs `call`, a call to the metadata leader, within the user's limit of concurrent calls. All
+    /// users share one connection, and a user could otherwise fill it with blocked calls, for
+    /// example calls that wait for a delegation that the user doesn't return.
     pub(crate) async fn limited_call<T>(
         &self,
         call: impl Future<Output = ebb_client::Result<T>>,
@@ -280,7 +288,8 @@ impl Tree {
     }
 }
 
-/// The hooks for authentication and authorization that s3s calls before a handler.
+/// The hooks for authentication and authorization that the S3 library s3s calls before each
+/// handler.
 pub(crate) struct Gate(pub(crate) Arc<Gateway>);
 
 #[async_trait::async_trait]
@@ -300,8 +309,8 @@ impl S3Auth for Gate {
 #[async_trait::async_trait]
 impl S3Access for Gate {
     async fn check(&self, cx: &mut S3AccessContext<'_>) -> S3Result<()> {
-        // Refuse signatures of version 2 in a header: s3s doesn't check their date, so such a
-        // request could be replayed for ever. Presigned URLs of version 2 are allowed: they expire,
+        // Refuse AWS Signature Version 2 in a header: s3s doesn't check the date of such a request,
+        // so it could be replayed for ever. Presigned URLs of version 2 are allowed: they expire,
         // and boto3 makes them by default.
         let mut signatures = cx.headers().get_all(AUTHORIZATION).iter();
         if signatures.any(|value| !value.as_bytes().starts_with(b"AWS4-")) {

@@ -1,4 +1,4 @@
-//! The certificate of the gateway's port, which is read again when its files change.
+//! Loads the gateway's TLS certificate and private key, and reloads them when their files change.
 
 use crate::lock;
 use rustls::ServerConfig;
@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// A new connection makes the gateway read the files again, if it last read them longer ago than
-/// this.
+/// Minimum time between two reads of the certificate and key files. The first new connection after
+/// this time causes the next read.
 const AGE_MAX: Duration = Duration::from_secs(1);
 
 pub(crate) struct Certificate {

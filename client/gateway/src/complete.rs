@@ -21,12 +21,12 @@ use s3s::{S3Error, S3Request, S3Result, s3_error};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// If Complete takes longer than this, the reply begins, and white space keeps it alive until the
-/// result is known. Clients wait only a minute for a byte, and a copy or a write-through folder may
-/// take longer.
+/// Maximum time for which CompleteMultipartUpload sends nothing. After this time the reply begins,
+/// and white space keeps the connection alive until the result is known. Clients wait only a minute
+/// for a byte, and copying parts or writing through to the bucket may take longer.
 const QUIET_MAX: Duration = Duration::from_secs(10);
 
-/// The parts, checksum, size and conditions of a Complete request.
+/// The parts, checksum, size and preconditions that a CompleteMultipartUpload request declares.
 struct CompleteRequest {
     parts: Vec<CompletedPart>,
     sum: Option<ObjectChecksum>,
@@ -47,7 +47,8 @@ fn validate_parts(
     if !declared.parts.is_sorted_by(|a, b| a.part_number <= b.part_number) {
         return Err(s3_error!(InvalidPartOrder));
     }
-    // Some clients list each attempt at a part. The last one counts.
+    // Some clients list a part number once for each attempt to upload it. Keep only the last entry
+    // of each number.
     declared.parts.reverse();
     declared.parts.dedup_by_key(|part| part.part_number);
     declared.parts.reverse();
@@ -95,8 +96,9 @@ fn validate_parts(
 }
 
 impl Tree {
-    /// Returns a file that consists of exactly these parts: the upload's own file if the parts are
-    /// in place, else a copy. The upload must be closed for writes.
+    /// Returns a file that consists of exactly `parts`. That is the upload's own file if the parts
+    /// are already at their final offsets, and else a new file into which the parts are copied. The
+    /// upload must no longer accept writes.
     async fn assemble(&self, upload: &Upload, parts: &[Part]) -> S3Result<Arc<OpenFile>> {
         let mut size = 0;
         let mut offset = |part: &Part| {
@@ -152,7 +154,8 @@ impl Tree {
             }
             None => {
                 let assembled = self.assemble(&upload, &parts).await;
-                // A copy that has failed may have overwritten parts that were not listed.
+                // If assembling fails, mark the upload as broken: the partial copy may have
+                // overwritten parts that this request didn't list, and a retry might list them.
                 assembled.inspect_err(|_| lock(&upload.state).is_broken = true)?
             }
         };
@@ -165,8 +168,9 @@ impl Tree {
         match self.publish(&file, &object, &upload.path, &declared.conditions).await {
             Ok(_) => uploads.end(&id, Some((upload.target.clone(), outcome.clone()))),
             Err(e) => {
-                // After these statuses the client may try again. After any other error the file may
-                // already be linked, and can't be linked again, so the upload ends.
+                // After 404, 409 or 412 the upload stays open, and the client may try again. After
+                // any other error the file may already be linked into the tree, and can't be linked
+                // twice, so the upload ends.
                 if !matches!(e.status_code().map(|s| s.as_u16()), Some(404 | 409 | 412)) {
                     uploads.end(&id, None);
                 }
@@ -209,8 +213,8 @@ impl Tree {
             Err(e) if *e.code() != s3s::S3ErrorCode::NoSuchUpload => return Err(e),
             Err(e) => return self.gateway.uploads.outcome(&id, &target).map(reply).ok_or(e),
         };
-        // Run it as a task, so that it finishes even if the client disconnects and the reply's body
-        // is dropped.
+        // Complete the upload in a separate task, so that the work finishes even if the client
+        // disconnects and the reply's body is dropped.
         let task = tokio::spawn(self.finish(id, upload, declared));
         let mut finishing =
             Box::pin(async move { task.await.map_err(S3Error::internal_error)?.map(reply) });

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 pub struct GatewayConfig {
     /// The address for S3 clients; with port 0 the system chooses one.
     pub listen: SocketAddr,
-    /// The metadata servers, `host:port`.
+    /// The addresses of the metadata servers, each as `host:port`.
     pub meta: Vec<String>,
     /// The file with the cluster's key.
     pub key_file: PathBuf,
@@ -23,15 +23,16 @@ pub struct GatewayConfig {
     /// PEM file with the certificate's private key.
     #[serde(default)]
     pub private_key_file: Option<PathBuf>,
-    /// In a host name `BUCKET.DOMAIN`, the first part names the bucket.
+    /// The domain for virtual-hosted-style requests: a request to the host `BUCKET.DOMAIN` is for
+    /// the bucket BUCKET.
     #[serde(default = "localhost")]
     pub domain: String,
-    /// The address at which other gateways reach this one. The default is the address of `listen`.
-    /// If that is a wildcard, the default is the local address of the route to the metadata
-    /// servers.
+    /// The IP address at which other gateways reach this gateway. The default is the address of
+    /// `listen`. If `listen` is a wildcard, the default is the local address of the route to the
+    /// metadata servers.
     #[serde(default)]
     pub advertise: Option<IpAddr>,
-    /// The port for other gateways; 0: any.
+    /// The port on which this gateway listens for other gateways. With 0 the system chooses a port.
     #[serde(default)]
     pub peer_port: u16,
     /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
@@ -69,7 +70,7 @@ fn localhost() -> String {
 }
 
 impl GatewayConfig {
-    /// A gateway with plain HTTP.
+    /// Returns a configuration with plain HTTP, and with defaults for all optional settings.
     pub fn new(listen: SocketAddr, meta: Vec<String>, key_file: PathBuf, bucket: String) -> Self {
         let (certificate_file, private_key_file, advertise, peer_port, ready_file) =
             Default::default();

@@ -1,5 +1,5 @@
-//! Deletes objects and buckets. A folder without a marker object is removed when the last object
-//! below it is deleted (R127).
+//! Deletes objects and buckets. A folder that has no marker (an empty object `folder/`) is removed
+//! when the last object below the folder is deleted (R127).
 
 use crate::access::Right;
 use crate::error::{contended, from_client_error, is_not_found};
@@ -16,9 +16,10 @@ use futures::StreamExt;
 use s3s::dto::*;
 use s3s::{S3Result, s3_error};
 
-/// The most keys in one DeleteObjects.
+/// Maximum number of keys in one DeleteObjects request.
 const KEYS_MAX: usize = 1_000;
-/// Keys of one request that are deleted concurrently, so that they share Raft log entries.
+/// Maximum number of keys of one DeleteObjects request that are deleted concurrently. Concurrent
+/// deletes share Raft log entries.
 const AT_ONCE: usize = 32;
 
 /// The preconditions of a delete: the object's etag, size and modification time.
@@ -29,7 +30,8 @@ struct DeleteConditions {
 }
 
 impl Tree {
-    /// As in S3, it is no error if the object doesn't exist.
+    /// Deletes the object at `path` if it meets `conditions`. As in S3, a missing object is no
+    /// error.
     async fn remove(&self, path: &Path, conditions: &DeleteConditions) -> S3Result<()> {
         let DeleteConditions { etag, size, time } = conditions;
         let has_conditions = etag.is_some() || size.is_some() || time.is_some();
@@ -45,8 +47,8 @@ impl Tree {
             }
             let (dir, what) = match (path.is_marker, folders.above.last()) {
                 (true, Some(parent)) => {
-                    // Deleting a marker may remove the folder, so the caller needs the right to
-                    // write its parent.
+                    // Deleting a folder's marker (the object `folder/`) may remove the folder, so
+                    // the caller needs the right to write the parent folder.
                     self.folders(path.split().0, 0, Right::Write).await?;
                     (*parent, Deleted::Marker)
                 }

@@ -6,7 +6,8 @@ use hyper::StatusCode;
 use nix::libc;
 use s3s::{S3Error, S3ErrorCode};
 
-/// An error with a code that S3 doesn't have, or that S3 sends with another status.
+/// Creates an S3 error with a custom code and HTTP status, for codes that AWS S3 doesn't have or
+/// sends with another status.
 pub(crate) fn custom(status: StatusCode, code: &'static str, message: String) -> S3Error {
     let mut error = S3Error::with_message(S3ErrorCode::Custom(code.into()), message);
     error.set_status_code(status);

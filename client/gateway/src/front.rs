@@ -1,5 +1,5 @@
-//! The layer around s3s: admits a request, limits its body, forwards it to another gateway if
-//! necessary, and audits its reply.
+//! The HTTP layer around s3s, the library that parses S3 requests. It admits a request, limits the
+//! request's body, forwards the request to another gateway if necessary, and writes the audit line.
 //!
 //! s3s buffers a whole `aws-chunked` chunk, or a whole XML body, before it passes a byte on, and
 //! the client chooses their sizes. So this module counts and limits the bytes that s3s buffers.
@@ -30,18 +30,20 @@ use tokio::runtime::{Handle, RuntimeFlavor::MultiThread};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep};
 
-/// Bytes that s3s may buffer for a request without taking a share of the gateway's memory.
+/// Number of body bytes that the S3 library s3s may buffer for each request without being charged
+/// to the gateway's memory limit.
 const HELD_BYTES: usize = 128 << 10;
-/// Limit of an XML body. A list of 10,000 parts with checksums has about 2 MiB.
+/// Maximum size in bytes of an XML request body. A list of 10,000 parts with checksums has about 2
+/// MiB.
 const XML_BYTES_MAX: usize = 4 << 20;
-/// The timeout for the next piece of a body.
+/// Maximum time for which a client may send nothing in the middle of a request body.
 const BODY_IDLE: Duration = Duration::from_secs(60);
 /// The rest of a refused request's body is read and discarded for this long. Otherwise the client
 /// may see a connection reset instead of the error.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// The context of a request: its sender, its audit record, and its shares of the gateway's limits.
-/// It is stored in the request's extensions.
+/// The context of a request: its sender, its audit record, and its reservations of the gateway's
+/// limited resources. The context is stored in the request's extensions.
 #[derive(Clone, Default)]
 pub(crate) struct RequestContext(Arc<Mutex<RequestState>>);
 
@@ -53,16 +55,19 @@ struct RequestState {
     caller: Option<Caller>,
     /// The request's action and path, for the audit log.
     audit_record: Option<(String, String)>,
-    /// The request's share of the limit on concurrent requests.
+    /// The request's slot in the gateway's limit on concurrent requests. Dropping it frees the
+    /// slot.
     request_share: Option<Share>,
-    /// The body was polled, so a client that expects "100 Continue" has got it.
+    /// Whether the request body was polled. If so, hyper has sent "100 Continue" to a client that
+    /// expects it.
     was_body_polled: bool,
-    /// Bytes of the body that s3s buffers now.
+    /// Number of the request body's bytes that the S3 library s3s currently buffers.
     buffered_bytes: usize,
-    /// The share of the gateway's memory for buffered bytes above [`HELD_BYTES`].
+    /// The request's reservation of gateway memory, for the buffered bytes above [`HELD_BYTES`].
     excess: Option<Share>,
     failure: Option<S3Error>,
-    /// Lets a user's requests parse one large XML body at a time.
+    /// The user's semaphore that lets only one large XML body be parsed at a time. `None` if the
+    /// body isn't XML.
     parses: Option<Arc<Semaphore>>,
 }
 
@@ -71,8 +76,8 @@ fn too_many() -> S3Error {
 }
 
 impl RequestContext {
-    /// Records the user who has signed the request, and its action and path for the audit log.
-    /// Without these the request is not audited.
+    /// Records the user who has signed the request, and the request's action and path for the audit
+    /// log. If `audit_record` is `None`, as for the operator, the request is not audited.
     pub(crate) fn set_user(&self, user: Arc<str>, audit_record: Option<(String, String)>) {
         let mut state = lock(&self.0);
         (state.user, state.audit_record) = (Some(user), audit_record);
@@ -87,8 +92,8 @@ impl RequestContext {
         lock(&self.0).caller.clone()
     }
 
-    /// Counts the request against its user's share of concurrent requests. Fails with `SlowDown` if
-    /// that is used up.
+    /// Counts the request against the user's limit of concurrent requests. Fails with `SlowDown` if
+    /// the limit is reached.
     pub(crate) fn admit(&self, gateway: &Gateway, user: &Arc<str>) -> S3Result<()> {
         let request_share = gateway.requests.take(user, 1).ok_or_else(too_many)?;
         let mut state = lock(&self.0);
@@ -97,8 +102,8 @@ impl RequestContext {
         Ok(())
     }
 
-    /// Writes a line to the audit log, unless the operator has signed the request. `path` replaces
-    /// the request's own path.
+    /// Writes a line to the audit log, unless the operator has signed the request. If `path` is
+    /// given, it is logged instead of the request's own path.
     pub(crate) fn audit(&self, path: Option<&str>, source: Option<&str>, result: &str) {
         let state = lock(&self.0);
         if state.user.is_none() || state.audit_record.is_some() {
@@ -110,14 +115,15 @@ impl RequestContext {
         }
     }
 
-    /// Records that the body, if there is one, is XML, and must be parsed under this semaphore.
+    /// Records that the request's body, if any, is XML, so that a large body is parsed only while
+    /// holding the semaphore `permit`.
     pub(crate) fn limit_xml_parsing(&self, permit: Arc<Semaphore>) {
         lock(&self.0).parses = Some(permit);
     }
 
-    /// Runs the request in s3s. s3s parses a whole XML body in one poll, which blocks the thread.
-    /// So a user's requests with large XML bodies are polled one at a time, while another thread
-    /// takes over the runtime's other tasks.
+    /// Drives `work`, the request's future in the S3 library s3s. s3s parses a whole XML body in
+    /// one poll, which blocks the thread. So a user's requests with large XML bodies are polled one
+    /// at a time, while another thread takes over the runtime's other tasks.
     async fn poll_fairly<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
@@ -142,10 +148,12 @@ impl RequestContext {
         }
     }
 
-    /// Records that s3s has passed `bytes` on to the handler, and no longer buffers them.
+    /// Records that the S3 library s3s has passed `bytes` bytes of the body on to the handler, and
+    /// no longer buffers them.
     pub(crate) fn release_buffered(&self, bytes: usize) {
         let mut state = lock(&self.0);
-        // A chunk also has some hundred bytes of framing, which s3s has dropped.
+        // Subtract 1 KiB more for the framing of an `aws-chunked` chunk, which was counted on
+        // arrival but never reaches the handler.
         state.buffered_bytes = state.buffered_bytes.saturating_sub(bytes + 1_024);
         state.resize_share();
     }
@@ -158,7 +166,8 @@ impl RequestContext {
         state.resize_share().then_some(()).ok_or_else(why)
     }
 
-    /// Stores the error for the reply, because s3s would replace it with a generic one.
+    /// Stores an error of the request body, to be sent as the reply. Returns a placeholder for the
+    /// S3 library s3s, which would replace the real error by a generic one.
     fn fail(&self, error: S3Error) -> StdError {
         lock(&self.0).failure = Some(error);
         "the body was not received".into()
@@ -166,8 +175,8 @@ impl RequestContext {
 }
 
 impl RequestState {
-    /// Resizes the request's share of memory to its buffered bytes. Returns `false` if the share
-    /// can't grow.
+    /// Resizes the request's reservation of gateway memory to match its buffered bytes. Returns
+    /// `false` if the memory limit doesn't allow that.
     fn resize_share(&mut self) -> bool {
         let excess = self.buffered_bytes.saturating_sub(HELD_BYTES);
         self.excess.as_mut().map_or(excess == 0, |share| share.set(excess))
@@ -180,10 +189,11 @@ struct LimitedBody {
     context: RequestContext,
     idle: Pin<Box<Sleep>>,
     is_waiting: bool,
-    /// Resolves when the caller has lost its right. The handler can't notice that while s3s is
-    /// collecting a chunk.
+    /// Completes when the caller's token loses a right that the request needs. The handler can't
+    /// detect that itself while the S3 library s3s is still collecting a chunk.
     refusal: Mutex<Fuse<BoxFuture<'static, S3Error>>>,
-    /// The client has sent `Expect: 100-continue`, and is still waiting with its body.
+    /// Whether the client has sent `Expect: 100-continue`, and has not yet been told to send the
+    /// body.
     expects_continue: bool,
 }
 
@@ -237,9 +247,9 @@ impl Drop for LimitedBody {
     }
 }
 
-/// A request's future that runs to completion even if the client disconnects. The leader keeps
-/// working on the request's calls, so they must still count against the user's limits. The audit
-/// log must also get its line.
+/// Wraps a request's future so that it runs to completion even if the client disconnects. The
+/// metadata leader keeps working on the request's calls, so those calls must still count against
+/// the user's limits. The request's audit line must also be written.
 struct RunToCompletion(Option<BoxFuture<'static, Result<HttpResponse, HttpError>>>);
 
 impl Future for RunToCompletion {
@@ -262,7 +272,8 @@ impl Drop for RunToCompletion {
     }
 }
 
-/// Finds the bucket in a host name `BUCKET.DOMAIN`. With any other name, the path has the bucket.
+/// The gateway's domain, for virtual-hosted-style requests: a host name `BUCKET.DOMAIN` names the
+/// bucket. With any other host name, the bucket is in the URL's path.
 struct Domain(String);
 
 impl S3Host for Domain {
@@ -295,8 +306,9 @@ impl Front {
         Arc::new(Self { gateway, service: builder.build(), next_id })
     }
 
-    /// The request handler for a port. `may_forward` is set for the clients' port, whose requests
-    /// may be forwarded to another gateway, and not for the port of other gateways.
+    /// Returns the HTTP request handler for one of the gateway's ports. `may_forward` is true for
+    /// the port of S3 clients, whose requests may be forwarded to another gateway. It is false for
+    /// the port on which other gateways connect.
     pub(crate) fn answer(self: &Arc<Self>, may_forward: bool) -> Answer {
         let front = Arc::clone(self);
         Box::new(move |request| {
@@ -327,8 +339,8 @@ impl Front {
         let mut reply = if is_form(request.method(), request.headers()) {
             refusal(s3_error!(NotImplemented, "forms can't upload: use a presigned PUT"))?
         } else if let Some((owner, user)) = owner {
-            // A valid upload id counts as authentication of the connection: only a signed request
-            // can have obtained it.
+            // A valid upload id counts as authentication of the connection, because only a signed
+            // request can have obtained the id.
             request.extensions().get().into_iter().for_each(|OnProof(proved)| proved());
             let passing = async {
                 context.admit(&self.gateway, &user)?;
@@ -336,7 +348,8 @@ impl Front {
             };
             match Box::pin(passing).await {
                 Ok(reply) => {
-                    // The request counts for its user until the reply is sent.
+                    // Move `context` into the reply's body, so that the request counts against the
+                    // user's limit until the whole reply is sent.
                     let keep = move |frame| (frame, &context).0;
                     return Ok(reply.map(|body| Body::http_body(body.map_frame(keep))));
                 }
@@ -369,7 +382,8 @@ impl Front {
             reply = refusal(failure)?;
         }
         if let Some(bytes) = reply.body().bytes().filter(|bytes| bytes.len() > HELD_BYTES) {
-            // A listing can have 6 MB, which stay in memory until the client reads them.
+            // Charge a large reply to the user's memory limit: a listing can have 6 MB, which stay
+            // in memory until the client reads them.
             let user = lock(&context.0).user.clone().unwrap_or_default();
             match self.gateway.buffered.take(&user, bytes.len()) {
                 Some(share) => *reply.body_mut() = Body::from(share.until_sent(bytes)),
@@ -380,8 +394,9 @@ impl Front {
             *reply.status_mut() = status;
         }
         if expects_continue && !was_body_polled {
-            // The client got no "100 Continue". On the same connection boto3 would mistake this
-            // reply for that of its next request, too.
+            // The client expected "100 Continue" and didn't get it, so close the connection. If the
+            // connection were reused, boto3 would take this reply for the reply to its next
+            // request, too.
             reply.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         let text =

@@ -13,7 +13,8 @@ use s3s::dto::*;
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
 use std::sync::Mutex;
 
-/// The id of an object's only version. S3 uses this id in a bucket without versioning.
+/// The version id that is reported for every object. S3 uses this id in a bucket without
+/// versioning.
 pub(crate) const VERSION: &str = "null";
 
 pub(crate) fn check_version(version: Option<&str>) -> S3Result<()> {
@@ -71,7 +72,8 @@ fn plan(
             e
         },
     )?;
-    // A client that continues a download must not get the rest of another object.
+    // With `If-Range`, honour the range only if the etag still matches: a client that resumes a
+    // download must not get the rest of another object.
     let is_same =
         read_request.headers.get(IF_RANGE).is_none_or(|etag| Some(etag) == headers.get(ETAG));
     let sum = sum_of(&object.headers).filter(|_| read_request.wants_sum);
@@ -108,15 +110,15 @@ fn plan(
     Ok((range.unwrap_or(0..size), headers))
 }
 
-/// The body of a GET. If a read fails, or the caller loses the right to read, the connection is
-/// closed, and the client sees a short body.
+/// Returns the streaming body of a GET reply. If a read fails, or the caller loses the right to
+/// read, the connection is closed, and the client sees a short body.
 fn body(tree: Tree, pieces: Pieces) -> StreamingBlob {
     let pieces = futures::stream::try_unfold((tree, pieces), async |(tree, mut pieces)| {
         tree.recheck_rights().await.map_err(from_client_error)?;
         let piece = pieces.next().await.transpose().map_err(from_client_error)?;
         Ok::<_, s3s::S3Error>(piece.map(|piece| (piece, (tree, pieces))))
     });
-    // s3s wants a stream that is `Sync`.
+    // The mutex only makes the stream `Sync`, which the S3 library s3s requires.
     let pieces = Mutex::new(pieces.boxed());
     StreamingBlob::wrap(futures::stream::poll_fn(move |cx| {
         crate::lock(&pieces).poll_next_unpin(cx)
@@ -138,7 +140,8 @@ impl Tree {
             // error reply.
             let mut pieces = self.pieces(&object, range.clone());
             match pieces.next().await.transpose() {
-                // Another program has replaced the object in the bucket.
+                // Another program has replaced the object in the S3 bucket. Look the object up
+                // again, but only once.
                 Err(ebb_client::ClientError::Stale) if !is_repeated => is_repeated = true,
                 first => {
                     pieces.ready = first.map_err(from_client_error)?;
@@ -177,7 +180,8 @@ impl Tree {
         };
         let status = headers.contains_key(CONTENT_RANGE).then_some(StatusCode::PARTIAL_CONTENT);
         let mut reply = S3Response::with_headers(output, headers);
-        // s3s ignores the status that a handler sets.
+        // The S3 library s3s ignores the status that a handler sets, so pass 206 in the reply's
+        // extensions, where `front.rs` applies it.
         status.map(|status| reply.extensions.insert(status));
         Ok(reply)
     }

@@ -1,5 +1,5 @@
-//! The headers of objects: a PUT stores them in an extended attribute of the file (its *record*),
-//! and a GET returns them from there (R128).
+//! Stores and restores the HTTP headers of objects. A PUT stores the headers in an extended
+//! attribute of the file (the *header record*), and a GET reads them from that attribute (R128).
 
 use crate::lock;
 use crate::sums::ObjectChecksum;
@@ -17,10 +17,10 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
-/// Bytes of a record that are reserved for the gateway's own entries: a checksum, and the etag to
-/// which it belongs.
+/// Number of bytes in an object's stored headers that are reserved for the gateway's own entries: a
+/// checksum, and the etag to which the checksum belongs.
 const OWN_BYTES: usize = 160;
-/// Limit of the cache of headers, in files.
+/// Maximum number of files whose headers are cached. A full cache is cleared.
 const KNOWN_MAX: usize = 16_384;
 const USER: &str = "x-amz-meta-";
 
@@ -28,7 +28,8 @@ pub(crate) fn tag(etag: Etag) -> ETag {
     ETag::Strong(etag.to_string())
 }
 
-/// The etag of an object. A folder's marker has the MD5 of an empty body.
+/// Returns the etag of an object. A folder counts as an empty object, so it gets the MD5 of no
+/// bytes.
 pub(crate) fn etag_of(attr: &Attr) -> Etag {
     match attr.kind {
         FileKind::Directory => Etag::of_object("d41d8cd98f00b204e9800998ecf8427e"),
@@ -36,7 +37,8 @@ pub(crate) fn etag_of(attr: &Attr) -> Etag {
     }
 }
 
-/// A time in whole seconds, so that a listing and a HEAD agree.
+/// Converts a file's time to an S3 timestamp. The time is rounded down to whole seconds, so that a
+/// listing and a HEAD agree.
 pub(crate) fn timestamp(time: Time) -> Timestamp {
     let at = time::OffsetDateTime::from_unix_timestamp(time.0.div_euclid(1_000_000_000).max(0));
     at.unwrap_or(time::OffsetDateTime::UNIX_EPOCH).into()
@@ -50,8 +52,8 @@ fn bytes_of(headers: &Headers, etag: Etag) -> usize {
     text_bytes(&Vec::from_iter(headers.record(etag).map(|record| (HEADERS.to_vec(), record))))
 }
 
-/// The headers of a request that are stored with its object. Refuses headers that ask for a feature
-/// that the gateway doesn't have.
+/// Extracts the request headers that are to be stored with the object. Fails if a header asks for a
+/// feature that the gateway doesn't have, or if the headers are too large.
 pub(crate) fn of_request(request: &HeaderMap) -> S3Result<Headers> {
     let mut headers = Headers::default();
     for (name, value) in request {
@@ -69,7 +71,8 @@ pub(crate) fn of_request(request: &HeaderMap) -> S3Result<Headers> {
         };
         let mut value = String::from_utf8_lossy(value.as_bytes()).into_owned();
         if name == "content-encoding" {
-            // `aws-chunked` describes the request's transfer, not the object.
+            // Don't store the encoding `aws-chunked`: it describes how the request was transferred,
+            // not the object.
             let codings = value.split(',').filter(|coding| coding.trim() != "aws-chunked");
             value = codings.collect::<Vec<_>>().join(",").trim().to_owned();
         }
@@ -83,8 +86,9 @@ pub(crate) fn of_request(request: &HeaderMap) -> S3Result<Headers> {
     Ok(headers)
 }
 
-/// The record of a new object. The parts' checksums, and then their sizes, are left out if they
-/// don't fit.
+/// Builds the metadata to store with a new object: etag, headers, checksum, and the list of parts.
+/// If the extended attribute has too little space, the parts' checksums are left out first, and
+/// then the parts' sizes.
 pub(crate) fn new_object(
     mut headers: Headers,
     etag: Etag,
@@ -114,8 +118,9 @@ pub(crate) fn sum_of(headers: &Headers) -> Option<ObjectChecksum> {
     ObjectChecksum::of_record(headers.0.get(CHECKSUM)?)
 }
 
-/// The byte range of a part (numbered from 1), and its checksum if that was stored. The record has
-/// the parts' sizes run-length encoded, as `SIZExCOUNT[xCHECKSUM];…`.
+/// Returns the byte range of part `number` (from 1) of an object, and the part's checksum if that
+/// was stored. The stored headers have the parts' sizes run-length encoded, as
+/// `SIZExCOUNT[xCHECKSUM];…`.
 pub(crate) fn part_of(headers: &Headers, number: u64) -> Option<(Range<u64>, Option<&str>)> {
     let (mut start, mut before) = (0u64, number.checked_sub(1)?);
     for run in headers.0.get(PARTS)?.split(';') {
@@ -131,7 +136,8 @@ pub(crate) fn part_of(headers: &Headers, number: u64) -> Option<(Range<u64>, Opt
     None
 }
 
-/// The headers of a reply about the object at `key`.
+/// Converts an object's stored headers into the HTTP headers of a GET or HEAD reply. The default
+/// content type is guessed from `key`.
 pub(crate) fn for_reply(headers: &Headers, key: &str) -> HeaderMap {
     let mut reply = HeaderMap::new();
     let usual = ebb_bucket::content_type(key).unwrap_or("binary/octet-stream");

@@ -10,21 +10,22 @@ use ring::signature::{
 };
 use serde_json::Value;
 
-/// How far the issuer's clock may be ahead, in seconds.
+/// Number of seconds by which the clock of a JWT's issuer may be ahead of this machine's clock.
 const SKEW_S: u64 = 60;
 
 enum Key {
     Rsa(RsaPublicKeyComponents<Vec<u8>>),
-    /// An uncompressed point.
+    /// An ECDSA public key on the curve P-256, as an uncompressed point.
     P256(Vec<u8>),
 }
 
-/// The keys with which an issuer signs.
+/// The public keys that verify the JWTs of one issuer.
 #[derive(Default)]
 pub(crate) struct Keys(Vec<Key>);
 
 impl Keys {
-    /// Reads a key set (RFC 7517). Keys of other kinds are left out.
+    /// Parses a JSON Web Key Set (RFC 7517). Keeps only the RSA and P-256 keys that are meant for
+    /// signing.
     pub(crate) fn of_json(text: &[u8]) -> Result<Self, String> {
         let set: Value = serde_json::from_slice(text).map_err(|e| e.to_string())?;
         let for_signing = |key: &&Value| key["use"].as_str().is_none_or(|to| to == "sig");

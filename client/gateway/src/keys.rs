@@ -11,14 +11,15 @@ use s3s::{S3Result, s3_error};
 /// other bucket name means the top-level folder of that name.
 pub(crate) struct Buckets {
     pub(crate) own: String,
-    /// The prefix of the tree's keys in the cluster's bucket: empty, or with `/` at its end.
+    /// The key prefix under which the cluster stores its files in its S3 bucket: empty, or ending
+    /// in `/`.
     prefix: String,
 }
 
-/// The place of an object in the tree.
+/// The path in the file system that an object's bucket and key map to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Path {
-    /// The path's components, from the root. There is at least one.
+    /// The path's components, starting below the root directory. There is at least one component.
     pub(crate) names: Vec<String>,
     /// How many leading components stand for the bucket: 0 for the cluster's own bucket, else 1.
     pub(crate) bucket_depth: usize,
@@ -46,7 +47,8 @@ impl Buckets {
         Some(Self { own: config.bucket, prefix })
     }
 
-    /// The path of a bucket's root folder, and the prefix that all keys of the bucket have.
+    /// Returns the path components of the folder that `bucket` maps to, and the prefix that all
+    /// keys in `bucket` must have.
     pub(crate) fn top(&self, bucket: &str) -> (Vec<String>, &str) {
         if bucket == self.own { (Vec::new(), &self.prefix) } else { (vec![bucket.into()], "") }
     }

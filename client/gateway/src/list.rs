@@ -1,29 +1,33 @@
 //! Builds one page of keys in S3's order, from directories that are sorted by name (R127).
 //!
-//! The two orders differ: the keys of a folder `a` come after a file `a-b`, because `-` sorts
-//! before `/`. So a folder is deferred until a name after `a/` comes. No state is kept between
-//! pages: a page that begins at `a-b` looks up each folder that an earlier page may have deferred.
+//! The two orders differ: the keys in a folder `a` come after a file `a-b`, because `-` sorts
+//! before `/`. So a folder is deferred until the listing reaches a name that sorts after `a/`. No
+//! state is kept between pages: a page that begins at `a-b` looks up each folder that an earlier
+//! page may have deferred.
 
 use ebb_client::{Attr, FileKind, InodeId};
 use ebb_dataplane_protocol::ids::NAME_BYTES_MAX;
 use s3s::S3Result;
 use std::collections::VecDeque;
 
-/// Most entries that one request to the leader asks for.
+/// Maximum number of directory entries that a listing requests from the metadata leader at once.
 const NAMES_MAX: usize = 1_000;
-/// Folders deeper than this drop their unread entries while a subfolder is listed, and read them
-/// again afterwards. This bounds the memory of a listing.
+/// Maximum folder depth at which a listing keeps a folder's fetched entries in memory while it
+/// lists a subfolder. Deeper folders drop their entries and fetch them again afterwards. This
+/// bounds the memory of a listing.
 const KEEPING_DEPTH: usize = 8;
-/// Sorts after each byte of UTF-8.
+/// A byte that never occurs in UTF-8, and sorts after every byte that does. Appended to a prefix,
+/// it sorts after all keys with that prefix.
 const LAST: u8 = 0xff;
 
-/// Some entries of a folder, and the name to continue after; `None` at the folder's end.
+/// A batch of a folder's entries, and the name after which the next batch starts (`None` after the
+/// last batch).
 pub(crate) type Entries = (Vec<(String, Attr)>, Option<Vec<u8>>);
 
 /// The source of directory entries: the cluster, or a model in tests.
 pub(crate) trait Folders {
-    /// Up to `limit` entries after the name `after` that the caller may see, in the folder with
-    /// this key and inode.
+    /// Returns up to `limit` entries of the folder `dir`, whose S3 key is `key`. Only entries that
+    /// sort after the name `after`, and that the caller may see, are returned.
     fn entries(
         &self,
         key: &str,
@@ -32,31 +36,32 @@ pub(crate) trait Folders {
         limit: usize,
     ) -> impl Future<Output = S3Result<Entries>> + Send;
 
-    /// The attributes of a folder if it has a marker object. Call this after `entries` for the
-    /// folder.
+    /// Returns the attributes of the folder `dir` if it has a marker (an empty object `folder/`).
+    /// Call this only after `entries` for the same folder, which may discover the marker.
     fn marker(&self, dir: &Attr) -> impl Future<Output = S3Result<Option<Attr>>> + Send;
 }
 
 /// The parameters of a listing.
 pub(crate) struct Query<'a> {
     pub(crate) prefix: &'a str,
-    /// Empty: no delimiter.
+    /// The delimiter at which keys are rolled up into common prefixes. Empty: no delimiter.
     pub(crate) delimiter: &'a str,
     /// Only keys that sort after this are listed.
     pub(crate) start_after: Vec<u8>,
-    /// Most keys and common prefixes in the page.
+    /// Maximum number of keys and common prefixes in the page, together.
     pub(crate) max: usize,
 }
 
 impl Query<'_> {
-    /// The common prefix that stands for a key, and for all keys that begin with it.
+    /// Returns the common prefix into which S3 rolls `key` up: the key up to the first delimiter
+    /// after the query's prefix. `None`: the key is listed itself.
     pub(crate) fn common_prefix_of<'k>(&self, key: &'k str) -> Option<&'k str> {
         let rest = key.strip_prefix(self.prefix).filter(|_| !self.delimiter.is_empty())?;
         key.get(..self.prefix.len() + rest.find(self.delimiter)? + self.delimiter.len())
     }
 
-    /// The value of `start_after` that continues after an entry of an earlier page. For a common
-    /// prefix it skips all keys with that prefix.
+    /// Returns the `start_after` with which a listing continues after `entry`, the last entry of
+    /// the previous page. If `entry` is a common prefix, the value skips all keys with that prefix.
     pub(crate) fn resume_after(&self, entry: &str) -> Vec<u8> {
         let is_group = self.common_prefix_of(entry) == Some(entry);
         entry.bytes().chain(is_group.then_some(LAST)).collect()
@@ -67,24 +72,28 @@ impl Query<'_> {
 pub(crate) struct Page {
     pub(crate) objects: Vec<(String, Attr)>,
     pub(crate) groups: Vec<String>,
-    /// The last entry, if more follow.
+    /// The page's last key or common prefix, if the listing is truncated. The next page starts
+    /// after it.
     pub(crate) more_after: Option<String>,
 }
 
-/// A folder that is being listed.
+/// The state of one folder on the stack of a depth-first listing.
 struct Level {
     inode: InodeId,
     key: String,
     /// The last name that was taken from `entries`.
     taken: Vec<u8>,
     entries: VecDeque<(String, Attr)>,
-    /// The name after which more entries may follow.
+    /// The name after which the folder's next batch of entries is fetched. `None`: all entries were
+    /// fetched.
     next: Option<Vec<u8>>,
-    /// Deferred subfolders, each name with a trailing slash. The last one sorts first.
+    /// Subfolders that were seen but not yet entered, because their keys (`name/…`) sort after
+    /// later names. Each name has a trailing slash. The last element sorts first.
     deferred: Vec<(String, Attr)>,
 }
 
-/// A value that sorts before `name`, but after every smaller name.
+/// Returns a byte string that sorts just before `name`: after every name that is smaller than
+/// `name`.
 fn before(name: &[u8]) -> Vec<u8> {
     match name.split_last() {
         Some((0, rest)) => rest.to_vec(),
@@ -125,8 +134,9 @@ impl<F: Folders + Sync> Walk<'_, F> {
     }
 
     fn names_wanted(&self) -> usize {
-        // Ask for two more: one shows whether this page is the last, and one that no folder must be
-        // deferred.
+        // Request two entries more than the page has space for. The first extra entry shows whether
+        // this page is the last. The second shows whether a folder must be deferred behind a later
+        // name.
         (self.query.max + 2 - self.page.objects.len() - self.page.groups.len()).min(NAMES_MAX)
     }
 
@@ -146,8 +156,9 @@ impl<F: Folders + Sync> Walk<'_, F> {
         let from = within.unwrap_or_default().max(name_prefix);
         let first = from.split(|byte| *byte == b'/').next().unwrap_or_default();
         let mut deferred = Vec::new();
-        // Find the folders that an earlier page has deferred. Each candidate costs a query, and the
-        // client chooses the length of `start_after`, so limit them to the length of a name.
+        // Find the folders that an earlier page saw but didn't list yet: a folder `a` if this page
+        // starts at `a-b`. Each candidate costs a query, and the client chooses the length of
+        // `start_after`, so only candidates up to the maximum length of a name are tried.
         let ends = name_prefix.len().max(1)..first.len().min(NAME_BYTES_MAX + 1);
         for end in ends.filter(|end| first[*end] < b'/') {
             let (found, _) =
@@ -208,9 +219,9 @@ impl<F: Folders + Sync> Walk<'_, F> {
     }
 }
 
-/// A page of the keys below the folder `dir`, whose own key is `key`. The part of the query's
-/// prefix beyond `key` must have no slash. `is_bucket`: the folder is the bucket's root, whose
-/// marker is not listed.
+/// Lists one page of the keys below the folder `dir`, whose own key is `key`. The part of the
+/// query's prefix beyond `key` must have no slash. `is_bucket` says that `dir` is the bucket's top
+/// folder, which is not listed as an object itself.
 pub(crate) async fn page(
     folders: &(impl Folders + Sync),
     key: String,
@@ -220,7 +231,7 @@ pub(crate) async fn page(
 ) -> S3Result<Page> {
     let (levels, page, last) = Default::default();
     let mut walk = Walk { folders, query, levels, page, last };
-    // As in S3, a page of no keys doesn't say that there are more.
+    // As in S3, `max-keys=0` returns an empty page that is not marked as truncated.
     let mut goes_on = walk.query.max > 0 && walk.enter(key, dir, is_bucket).await?;
     while goes_on {
         goes_on = walk.step().await?;

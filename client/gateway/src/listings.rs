@@ -14,9 +14,9 @@ use ebb_metaplane_protocol::job::RESERVED;
 use s3s::dto::*;
 use s3s::{S3Result, s3_error};
 
-/// The most entries in a page of a listing.
+/// Maximum number of entries in one page of a listing, as in S3.
 const PAGE_MAX: i32 = 1_000;
-/// The most buckets in a page.
+/// Maximum number of buckets in one page of ListBuckets.
 const BUCKETS_MAX: i32 = 10_000;
 
 pub(crate) fn page_size(asked: Option<i32>) -> S3Result<usize> {
@@ -91,7 +91,8 @@ impl Folders for VisibleFolders<'_> {
         if !dir.is_implied {
             return Ok(Some(dir.clone()));
         }
-        // The first listing of a folder in the bucket may have found its marker.
+        // Fetch the folder's attributes again: the cluster's first listing of this folder in the S3
+        // bucket may have just found a marker (an empty object `folder/`).
         match tree.getattr(dir.inode).await {
             Err(e) if is_not_found(&e) => Ok(None),
             dir => Ok(Some(dir.map_err(from_client_error)?).filter(|dir| !dir.is_implied)),
@@ -107,8 +108,9 @@ impl Tree {
         }
     }
 
-    /// The entries after a name, in the folder with this path and inode. In a folder above the
-    /// caller's volumes, only the entries that lead to these volumes.
+    /// Returns up to `limit` entries after the name `after` in the folder `dir`, whose path is
+    /// `names`. If the folder is above the caller's volumes, returns only the entries that lead to
+    /// those volumes.
     async fn entries(
         &self,
         names: &[String],
@@ -138,8 +140,8 @@ impl Tree {
         Ok((named.collect(), next))
     }
 
-    /// The folder at a path, if it exists. Fails unless the caller may list it: it must be in one
-    /// of the caller's volumes, or above one.
+    /// Resolves the folder at the path `names` for a listing; `None` if it doesn't exist. Fails
+    /// unless the folder is in one of the caller's volumes, or above such a volume.
     async fn listed(&self, names: &[String], bucket_depth: usize) -> S3Result<Option<Attr>> {
         if self
             .caller
@@ -235,7 +237,8 @@ impl Tree {
         })
     }
 
-    /// Lists each object as its only version, for tools that empty a bucket that way.
+    /// Handles ListObjectVersions. Each object is listed with a single version, for tools that
+    /// empty a bucket by deleting all versions.
     pub(crate) async fn list_versions(
         &self,
         input: ListObjectVersionsInput,
@@ -275,7 +278,8 @@ impl Tree {
         })
     }
 
-    /// The cluster's own bucket, and the top-level folders whose names are those of buckets.
+    /// Handles ListBuckets. Lists the cluster's own bucket, and each top-level folder whose name is
+    /// a valid bucket name.
     pub(crate) async fn list_buckets(
         &self,
         input: ListBucketsInput,
@@ -301,7 +305,8 @@ impl Tree {
         let continuation_token = (found.len() > max).then(|| found[max - 1].0.clone());
         let buckets = found.into_iter().take(max).map(|(name, attr)| Bucket {
             name: Some(name),
-            // No read changes the atime, so it stays the time of the mkdir.
+            // Report the folder's atime as the bucket's creation date: no read changes the atime,
+            // so it stays the time of the mkdir.
             creation_date: Some(timestamp(attr.atime)),
             ..Default::default()
         });

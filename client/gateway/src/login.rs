@@ -1,4 +1,5 @@
-//! The client's side of [`crate::sts`], for `ebb login`.
+//! The client side of `AssumeRoleWithWebIdentity` ([`crate::sts`]), with which `ebb login`
+//! exchanges a JWT for a token.
 
 use bytes::Bytes;
 use ebb_dataplane_protocol::token::{Claims, Token};

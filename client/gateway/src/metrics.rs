@@ -1,4 +1,4 @@
-//! The metrics and the readiness of a gateway. Neither opens a session.
+//! The metrics and the readiness probe of a gateway. Neither opens a session with the cluster.
 
 use ebb_http::metrics::{BoxFuture, MetricSet, MetricsSource};
 use ebb_http::port::Replies;

@@ -1,4 +1,5 @@
-//! The requests of a multipart upload (R129). Complete is in [`crate::complete`].
+//! Handles the requests of a multipart upload (R129), except CompleteMultipartUpload, which is in
+//! [`crate::complete`].
 
 use crate::access::Right;
 use crate::error::from_client_error;
@@ -18,15 +19,17 @@ use s3s::{S3Request, S3Result, s3_error};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// How long a part waits for the length of part 1, which determines its offset. Clients send the
-/// first parts concurrently.
+/// How long the upload of a later part waits to learn the length of part 1, from which the later
+/// part's file offset is computed. Clients send the first parts concurrently, so part 1 may arrive
+/// second.
 const FIRST_PART_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(crate) fn part_tag(part: &Received) -> ETag {
     tag(Etag { hash: part.md5, parts: 0 })
 }
 
-/// The range `bytes=FIRST-LAST` of a source with `size` bytes.
+/// Parses the range `bytes=FIRST-LAST` of an UploadPartCopy whose source has `size` bytes. No range
+/// means the whole source.
 fn copied_range(text: Option<&str>, size: u64) -> S3Result<std::ops::Range<u64>> {
     match text.map(Range::parse) {
         None => Ok(0..size),
@@ -39,9 +42,9 @@ fn copied_range(text: Option<&str>, size: u64) -> S3Result<std::ops::Range<u64>>
 }
 
 impl Upload {
-    /// Runs a write to a file of the upload, unless Complete or Abort has begun. A failure breaks
-    /// the whole upload: the client library reports a failed write to only one caller, which may be
-    /// that of another part.
+    /// Runs `write`, a write to one of the upload's files, unless the upload is being completed or
+    /// aborted. A failure marks the whole upload as broken, because the client library reports a
+    /// failed write to only one caller, who may be writing another part.
     async fn while_open(
         &self,
         write: impl Future<Output = ebb_client::Result<()>>,
@@ -56,8 +59,9 @@ impl Upload {
         })
     }
 
-    /// The distance between the offsets of two parts: the length of part 1. If part 1 is late, the
-    /// length of another part is used, unless that part is small enough to be the last one.
+    /// Returns the stride: the distance in bytes between the offsets of consecutive parts, normally
+    /// the length of part 1. If part 1 is late, the `length` of this part is used, unless this part
+    /// is so small that it may be the last.
     async fn stride_for(&self, number: u16, length: u64) -> Option<u64> {
         if number > 1 {
             let mut stride = self.stride.subscribe();
@@ -76,7 +80,8 @@ impl Tree {
         Target { user: self.caller.name.clone(), bucket: bucket.into(), key: key.into() }
     }
 
-    /// Finds an upload of the caller, who must still have the right to write its object.
+    /// Finds the caller's multipart upload with this id. Fails if the caller no longer has the
+    /// right to write the upload's object.
     pub(crate) async fn upload(&self, id: &str, bucket: &str, key: &str) -> S3Result<Arc<Upload>> {
         let path = self.path(bucket, key)?;
         self.folders(path.split().0, path.bucket_depth, Right::Write).await?;
@@ -157,8 +162,8 @@ impl Tree {
             false => &upload.file,
         };
         while let Some((at, piece)) = source.next().await? {
-            // Check outside of `while_open`: an expired token must not break the upload, which the
-            // user may continue with a new token.
+            // Check the rights outside of `while_open`, where any failure would mark the upload as
+            // broken. After a token expires, the user may continue the upload with a new token.
             self.recheck_rights().await.map_err(from_client_error)?;
             upload.while_open(self.fs.write(file.handle, place.at + at, &piece)).await?;
         }
@@ -208,7 +213,8 @@ impl Tree {
 
     pub(crate) async fn abort(&self, input: AbortMultipartUploadInput) -> S3Result<()> {
         let upload = self.upload(&input.upload_id, &input.bucket, &input.key).await?;
-        // Wait for a Complete that is running.
+        // Taking this lock waits for a CompleteMultipartUpload of the same upload that is still
+        // running.
         let _guard = upload.assembled_file.lock().await;
         self.gateway.uploads.get(&input.upload_id, &upload.target)?;
         *upload.is_open.write().await = false;
@@ -246,7 +252,7 @@ impl Tree {
         })
     }
 
-    /// Lists the caller's uploads at all gateways.
+    /// Handles ListMultipartUploads: lists the caller's unfinished uploads at all gateways.
     pub(crate) async fn list_uploads(
         &self,
         input: ListMultipartUploadsInput,

@@ -26,17 +26,19 @@ use tokio::net::TcpStream;
 /// Timeout for connecting to another gateway.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const PURPOSE: &[u8] = b"ebb-gateway-upload";
-/// The fixed parts of a gateway's session label. Each is followed by one of its two addresses.
+/// The fixed parts of the label of a gateway's session. The first is followed by the gateway's
+/// address for clients, the second by its address for other gateways.
 const LABEL_START: &str = "gateway at ";
 const LABEL_PEERS: &str = ", for gateways at ";
 
-/// The label of a gateway's session.
+/// Returns the label of a gateway's session with the cluster. Other gateways find this gateway's
+/// address by reading the label.
 pub(crate) fn label(for_clients: SocketAddr, for_peers: SocketAddr) -> String {
     format!("{LABEL_START}{for_clients}{LABEL_PEERS}{for_peers}")
 }
 
-/// The other gateways that may have uploads. An upload's files are removed when its gateway's
-/// session ends, so only gateways with a session can have uploads.
+/// Returns the addresses of all other gateways that have a session with the cluster. Only those can
+/// have multipart uploads, because an upload's files are removed when its gateway's session ends.
 pub(crate) async fn others(gateway: &Gateway) -> S3Result<BTreeSet<SocketAddr>> {
     let (cluster, call) = (gateway.fs().await?.cluster(), AdminCall::Labels(LABEL_START.into()));
     let reply =
@@ -48,8 +50,8 @@ pub(crate) async fn others(gateway: &Gateway) -> S3Result<BTreeSet<SocketAddr>> 
     Ok(all.filter(|address| *address != gateway.uploads.owner).collect())
 }
 
-/// A new id for a user's upload at the gateway `owner`. It begins with a letter, so that no command
-/// line mistakes it for an option.
+/// Creates the id for a new multipart upload of `user` at the gateway `owner`. The id begins with a
+/// letter, so that no command-line tool mistakes it for an option.
 pub(crate) fn upload_id(key: &ClusterKey, owner: SocketAddr, user: &str) -> S3Result<String> {
     let mut random = [0; 12];
     getrandom::fill(&mut random).map_err(|e| s3_error!(InternalError, "no random bytes: {e}"))?;
@@ -65,8 +67,8 @@ fn owner_of(key: &ClusterKey, id: &str) -> Option<(SocketAddr, Arc<str>)> {
     Some((owner.parse().ok()?, user.into()))
 }
 
-/// If the request names an upload of another gateway: that gateway's address, and the upload's
-/// user.
+/// Returns the address of the gateway that owns the request's multipart upload, and the upload's
+/// user. Returns `None` unless the request has a valid upload id of another gateway.
 pub(crate) fn owner(gateway: &Gateway, uri: &hyper::Uri) -> Option<(SocketAddr, Arc<str>)> {
     let mut query = form_urlencoded::parse(uri.query()?.as_bytes());
     let (_, id) = query.find(|(name, _)| name == "uploadId")?;
@@ -78,7 +80,8 @@ pub(crate) async fn forward(
     owner: SocketAddr,
     mut request: hyper::Request<Incoming>,
 ) -> S3Result<HttpResponse> {
-    // This gateway answers `Expect` itself, so it drops the header, unless the signature covers it.
+    // Don't forward the header `Expect`, which this gateway answers itself. Keep the header if the
+    // request's signature covers it, because the signature would otherwise fail.
     let signed = request.headers().get(hyper::header::AUTHORIZATION);
     if !signed.and_then(|value| value.to_str().ok()).is_some_and(|text| text.contains("expect")) {
         request.headers_mut().remove(EXPECT);

@@ -1,5 +1,6 @@
-//! PUT and copy. The bytes go into a tmpfile, which is linked into the tree when they are verified
-//! and durable (R128). So no client sees a partial object, and a failed request changes nothing.
+//! Handles PutObject and CopyObject. The bytes go into a tmpfile (a file without a name), which is
+//! linked into the directory tree when the bytes are verified and durable (R128). So no client sees
+//! a partial object, and a failed request changes nothing.
 
 use crate::access::Right;
 use crate::error::{contended, from_client_error, is_not_found, key_conflict};
@@ -24,8 +25,9 @@ pub(crate) struct Conditions {
 }
 
 impl Conditions {
-    /// Checks the conditions against the object that was found. Returns the version that the link
-    /// operation must find again, so that check and replacement are atomic.
+    /// Checks the preconditions against `found`, the object that currently has the key. Returns
+    /// what the later link operation must still find under that key, so that check and replacement
+    /// are atomic.
     pub(crate) fn check(&self, found: Option<&Attr>) -> S3Result<Replace> {
         if self.if_match.is_none() && self.if_none_match.is_none() {
             return Ok(Replace::Any);
@@ -37,7 +39,8 @@ impl Conditions {
 }
 
 impl Tree {
-    /// Checks that an object may be put, and creates its tmpfile. Its folders need not exist yet.
+    /// Checks that the caller may put an object at `path`, and creates the unnamed temporary file
+    /// for the object's content. The parent folders need not exist yet.
     pub(crate) async fn begin(
         &self,
         path: &Path,
@@ -64,7 +67,8 @@ impl Tree {
         Err(contended())
     }
 
-    /// Links a tmpfile at `path`. In a write-through folder this waits for the bucket (R109).
+    /// Makes an object visible, by linking its unnamed temporary file at `path`. In a write-through
+    /// folder, waits until the object is in the S3 bucket (R109).
     pub(crate) async fn publish(
         &self,
         file: &OpenFile,
@@ -101,10 +105,11 @@ impl Tree {
                 .limited_call(self.fs.name_object(file.handle, dir.inode, name, new, object))
                 .await
             {
-                // Another request has changed the object, or removed the folder.
+                // Another request has changed the object, or removed the parent folder, since the
+                // lookup: try again.
                 Err(ClientError::Fs(FsError::Exists | FsError::NotFound)) => {}
-                // A folder has this name. If it has neither keys nor a marker, remove it and try
-                // again.
+                // A folder has the object's name. If that folder is empty and has no marker object
+                // (`folder/`), S3 clients can't see it, so remove it and try again.
                 Err(ClientError::Fs(FsError::IsDirectory)) => {
                     match self.limited_call(self.fs.delete(dir.inode, name, Deleted::Implied)).await
                     {
@@ -118,7 +123,8 @@ impl Tree {
         Err(contended())
     }
 
-    /// Creates a folder with a marker, or adds the marker to an existing folder.
+    /// Handles the PUT of a folder marker (an empty object `folder/`): creates the folder if
+    /// necessary, and marks it as an object of its own.
     pub(crate) async fn put_marker(&self, path: &Path, conditions: &Conditions) -> S3Result<Attr> {
         for attempt in 0..ATTEMPTS {
             pause(attempt).await;
@@ -130,8 +136,9 @@ impl Tree {
             if let Some(marker) = found {
                 return Ok(marker);
             }
-            // Create the folders without markers, and set the last one's mtime, which gives it a
-            // marker. A mkdir would give its parent a marker, too.
+            // Create the folders without marker objects, and then set the last folder's mtime,
+            // which gives only that folder a marker. A mkdir would give the parent folder a marker,
+            // too.
             let dir = self.make_folders(&path.names, path.bucket_depth).await?;
             let set = SetAttr { mtime: Some(TimeChange::Now), ..SetAttr::default() };
             let made = self.limited_call(self.fs.setattr(dir.inode, set)).await;
@@ -218,7 +225,8 @@ impl Tree {
             Some(name) => Some(Algorithm::of_name(name.as_str())?),
             None => sum_of(&object.headers).map(|sum| sum.algorithm),
         };
-        // s3s doesn't parse these two headers for a copy.
+        // Parse `If-Match` and `If-None-Match` here, because the S3 library s3s doesn't parse them
+        // for CopyObject.
         let condition = |name: &str| {
             let value = request.headers.get(name).map(|value| value.as_bytes());
             let parsed = value.map(ETagCondition::parse_http_header).transpose();

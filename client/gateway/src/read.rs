@@ -1,8 +1,8 @@
-//! Reads an object as a stream of pieces, for a GET and for a copy.
+//! Reads an object as a stream of pieces (byte buffers), for a GET and for a copy.
 //!
-//! A large piece, and each piece that is read ahead, needs a share of the gateway's memory until it
-//! is sent. A stream that gets no share continues with one small piece at a time. So slow clients
-//! can slow others down, but never block them.
+//! A large piece, and each piece that is read ahead, is charged to the gateway's readahead memory
+//! until it is sent. When that memory is used up, a stream continues with one small piece at a
+//! time. So slow clients can slow others down, but never block them.
 
 use crate::access::Right;
 use crate::error::{contended, from_client_error, is_not_found};
@@ -22,9 +22,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 const PIECE_BYTES: u64 = 1 << 20;
-/// The size of a piece that needs no share of memory.
+/// Number of bytes that a GET reads at a time when the gateway's readahead memory is used up. Such
+/// a read is not charged to that memory.
 const SMALL_PIECE_BYTES: u64 = 64 << 10;
-/// Pieces of one stream in flight.
+/// Maximum number of concurrent reads for one GET or copy.
 const PIECES_MAX: usize = 8;
 
 /// A snapshot of an object's attributes and headers, with access to its content.
@@ -32,13 +33,13 @@ pub(crate) struct Object {
     pub(crate) attr: Attr,
     pub(crate) headers: Arc<Headers>,
     pub(crate) size: u64,
-    /// The open file. Only for a regular file that was opened for reading.
+    /// The open file, if the object is a regular file and was opened for reading.
     file: Option<Arc<OpenFile>>,
     /// The content of a symbolic link or a device file, as the bucket stores it.
     content: Bytes,
 }
 
-/// The size of an object.
+/// Returns the size in bytes that S3 clients see for a file, a folder or a device file.
 pub(crate) fn size_of(attr: &Attr) -> u64 {
     match attr.kind {
         FileKind::Directory => 0,
@@ -48,8 +49,8 @@ pub(crate) fn size_of(attr: &Attr) -> u64 {
 }
 
 impl Tree {
-    /// The object at a path. With `opens` its file is opened, so its content stays readable even if
-    /// the object is replaced.
+    /// Looks up the object at `path`. If `opens` is set, also opens the object's file, so that the
+    /// content stays readable even if the object is replaced.
     pub(crate) async fn object(&self, path: &Path, opens: bool) -> S3Result<Object> {
         for attempt in 0..ATTEMPTS {
             pause(attempt).await;
@@ -83,7 +84,7 @@ impl Tree {
         Err(contended())
     }
 
-    /// A stream of a byte range of an object that was opened.
+    /// Returns a stream of the bytes in `range` of `object`, which must have been opened.
     pub(crate) fn pieces(&self, object: &Object, range: Range<u64>) -> Pieces {
         match &object.file {
             Some(file) => self.pieces_of(file, range),
@@ -112,7 +113,7 @@ impl Tree {
 
 /// A stream of an object's bytes, which reads ahead.
 pub(crate) struct Pieces {
-    /// A piece that was already read, and is returned first.
+    /// Bytes that were already read, and that the stream returns before all others.
     pub(crate) ready: Option<Bytes>,
     file: Option<Arc<OpenFile>>,
     /// The range for which no read has been started yet.
@@ -138,7 +139,8 @@ impl Pieces {
             self.reads.push_back(Box::pin(async move {
                 let bytes = file.fs.read(file.handle, start, length).await?;
                 match share {
-                    // A mount has truncated the file.
+                    // A short read means that another client has truncated the file, so the
+                    // announced length can't be sent.
                     _ if bytes.len() as u64 != length => Err(ClientError::Stale),
                     Some(share) => Ok(share.until_sent(bytes)),
                     None => Ok(bytes),

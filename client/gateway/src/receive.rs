@@ -18,22 +18,23 @@ use md5::{Digest, Md5};
 use s3s::dto::{CopySource, StreamingBlob};
 use s3s::{S3ErrorCode, S3Request, S3Result, TrailingHeaders, s3_error};
 
-/// S3's own limit for one PUT, part or copy.
+/// Maximum number of bytes in one PUT, part or copy. AWS S3 has the same limit.
 const BODY_BYTES_MAX: u64 = 5 << 30;
 
 /// A stream of bytes to write, with their declared length and checksums.
 pub(crate) struct Source {
     pieces: BoxStream<'static, S3Result<Bytes>>,
     pub(crate) length: Option<u64>,
-    /// The checksum to compute.
+    /// The algorithm of the checksum to compute over the bytes, if any.
     pub(crate) algorithm: Option<Algorithm>,
     md5: Option<Vec<u8>>,
     /// The checksum that the client has sent in a header.
     sum: Option<String>,
-    /// `Some` if the client has announced a checksum in a trailer.
+    /// The request's trailing headers. The outer option is `Some` if the client has announced a
+    /// checksum in a trailer.
     trailers: Option<Option<TrailingHeaders>>,
     context: Option<RequestContext>,
-    /// The size and the hashes of the bytes so far.
+    /// Number of bytes received so far. The next two fields hash these bytes.
     size: u64,
     digest: Md5,
     hasher: Option<Hasher>,
@@ -103,7 +104,8 @@ impl Source {
         })
     }
 
-    /// The next piece and its offset. No piece reaches beyond the declared length.
+    /// Returns the next buffer of the body, with its offset in the body. Fails if the body is
+    /// longer than declared.
     pub(crate) async fn next(&mut self) -> S3Result<Option<(u64, Bytes)>> {
         let Some(piece) = self.pieces.try_next().await? else { return Ok(None) };
         let at = self.size;
@@ -123,7 +125,7 @@ impl Source {
         Ok(Some((at, piece)))
     }
 
-    /// Checks the bytes, after the last piece.
+    /// Verifies the length and the checksums of the body, after all of it was received.
     pub(crate) fn finish(self) -> S3Result<Received> {
         let (size, md5): (_, [u8; 16]) = (self.size, self.digest.finalize().into());
         if let Some(length) = self.length.filter(|length| *length != size) {
@@ -148,7 +150,8 @@ impl Source {
     }
 }
 
-/// The conditions on the source, from the input of a copy or of a part's copy.
+/// Extracts the `x-amz-copy-source-if-*` preconditions from the input of CopyObject or
+/// UploadPartCopy.
 macro_rules! source_conditions {
     ($input:expr) => {
         ebb_http::conditions::ReadConditions {
@@ -162,13 +165,14 @@ macro_rules! source_conditions {
 pub(crate) use source_conditions;
 
 impl Tree {
-    /// Opens the source of a copy. The caller must be allowed to read it (R126).
+    /// Opens the source object of a copy. Fails unless the caller may read that object (R126).
     pub(crate) async fn open_copy_source(
         &self,
         request: &hyper::HeaderMap,
         conditions: ReadConditions<'_>,
     ) -> S3Result<(crate::keys::Path, Object)> {
-        // As in S3, and unlike in s3s, a plus stands for a space. s5cmd relies on it.
+        // Decode `+` in the source's key as a space, as AWS S3 does and the library s3s doesn't.
+        // s5cmd relies on that.
         let text = request.get("x-amz-copy-source").and_then(|value| value.to_str().ok());
         let source = CopySource::parse(&text.unwrap_or_default().replace('+', "%20"));
         let Ok(CopySource::Bucket { bucket, key, version_id }) = &source else {

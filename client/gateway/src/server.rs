@@ -25,44 +25,48 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::{OnceCell, watch};
 use tokio::task::JoinSet;
 
-/// Limit of connections on each port (clients, other gateways), and of requests in progress.
+/// Maximum number of connections on each of the two ports (for clients, and for other gateways). It
+/// is also the maximum number of requests in progress.
 const CONNECTIONS_MAX: usize = 1_536;
-/// Limit of the bytes that s3s buffers for all requests, beyond each request's free allowance.
+/// Maximum number of bytes that the S3 library s3s buffers for all requests together, not counting
+/// a small free amount for each request.
 const HELD_BYTES_MAX: usize = 192 << 20;
-/// Connections that wait to be accepted.
+/// Maximum number of connections that wait to be accepted (the backlog of `listen`).
 const BACKLOG: u32 = 4_096;
-/// Limit of the bytes that all GETs and copies read ahead.
+/// Maximum number of bytes that all GETs and copies together read ahead.
 const AHEAD_BYTES_MAX: usize = 64 << 20;
-/// Limit of the bytes that are received, but not yet acknowledged by a data node.
+/// Maximum number of bytes that the gateway has received from clients, and that no data node has
+/// acknowledged yet.
 const WRITTEN_BYTES_MAX: usize = 32 << 20;
 /// Timeout for closing the session at shutdown. It is short, because after `ebb down` no server
 /// answers.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Interval between two scans for uploads that are idle, or whose user has lost the right.
+/// Interval between two scans that abort multipart uploads which are idle, or whose user may no
+/// longer write the object.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Why a gateway does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// A key of the configuration has a bad value.
+    /// A setting in the gateway's configuration has an invalid value.
     #[error("{0}")]
     Config(String),
     /// The port for metrics can't be used.
     #[error(transparent)]
     Metrics(#[from] ebb_http::metrics::ListenError),
-    /// A port can't be used.
+    /// The gateway can't listen on one of its configured addresses.
     #[error(
         "cannot listen on {address}: {source}; choose an address of this machine, and a free port (0 for any)"
     )]
     Listen {
         /// The configured address.
         address: SocketAddr,
-        /// The cause.
+        /// The error that the operating system returned.
         source: std::io::Error,
     },
 }
 
-/// The limits of the gateway as a client of the cluster.
+/// Returns the configuration of the client library, through which the gateway uses the cluster.
 pub(crate) fn client_config() -> ebb_client::Config {
     let write_buffer_bytes = WRITTEN_BYTES_MAX;
     ebb_client::Config { write_buffer_bytes, ..Default::default() }
@@ -81,16 +85,18 @@ pub(crate) struct Gateway {
     pub(crate) headers: HeaderCache,
     pub(crate) uploads: Uploads,
     pub(crate) issuers: Issuers,
-    /// The limit of requests in progress.
+    /// Limits the number of requests in progress, and divides that limit fairly among users.
     pub(crate) requests: Shares,
-    /// The limit of bytes that s3s buffers, and of large replies that wait to be sent.
+    /// Limits the memory for request bodies that the S3 library s3s buffers, and for large replies
+    /// that wait to be sent.
     pub(crate) buffered: Shares,
-    /// The limit of bytes that are read ahead.
+    /// Limits the memory for the bytes that GETs and copies read ahead.
     pub(crate) readahead: Shares,
 }
 
 impl Gateway {
-    /// `address` is for clients, `for_peers` for other gateways.
+    /// Creates the gateway's shared state. S3 clients connect to `address`, and other gateways
+    /// connect to `for_peers`.
     pub(crate) fn new(
         config: &GatewayConfig,
         key: ClusterKey,
@@ -130,8 +136,9 @@ impl Gateway {
         }
     }
 
-    /// Aborts idle uploads, and those whose user has lost the right to write. Otherwise their parts
-    /// would stay in the volume's quota and bill, and the volume's owner can't abort them.
+    /// Aborts multipart uploads that are idle, or whose user may no longer write the object.
+    /// Otherwise their parts would keep counting in the volume's quota and bill, and the volume's
+    /// owner can't abort another user's uploads.
     async fn sweep(&self) {
         let Some(fs) = self.fs.get() else { return };
         for (id, caller) in self.uploads.sweep() {
@@ -168,17 +175,19 @@ fn listen(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> 
     bind().map_err(|source| StartError::Listen { address, source })
 }
 
-/// The address at which other gateways reach this one.
+/// Returns the IP address at which other gateways reach this gateway.
 async fn advertised(config: &GatewayConfig) -> std::io::Result<IpAddr> {
     let own = config.advertise.unwrap_or(config.listen.ip());
     let Some(meta) = config.meta.first().filter(|_| own.is_unspecified()) else { return Ok(own) };
-    // This sends nothing: it only chooses a route.
+    // Connecting a UDP socket sends nothing. It only makes the kernel choose the local address of
+    // the route to the metadata server.
     let socket = UdpSocket::bind((own, 0)).await?;
     socket.connect(meta).await?;
     Ok(socket.local_addr()?.ip().to_canonical())
 }
 
-/// A port for clients outside of the cluster: with TLS if there is a certificate.
+/// Returns the settings of a listening port for clients outside of the cluster. The port uses TLS
+/// if there is a certificate.
 fn public_port(
     answer: Answer,
     connections_max: usize,
@@ -246,7 +255,8 @@ impl Server {
         Ok(Self { gateway, address, monitor, certificate, stop, tasks })
     }
 
-    /// Serves one more port with the gateway's certificate. Returns its address.
+    /// Serves `answer` on an additional address, with the gateway's TLS certificate. Returns the
+    /// address that was bound. The web page uses this.
     pub fn serve_also(
         &mut self,
         address: SocketAddr,
@@ -270,7 +280,8 @@ impl Server {
         self.monitor.address()
     }
 
-    /// Finishes the requests in progress, and ends the session with its unfinished uploads.
+    /// Stops the gateway: finishes the requests in progress, and closes the session with the
+    /// cluster, which discards unfinished multipart uploads.
     pub async fn shutdown(mut self) {
         let _ = self.stop.send(true);
         while self.tasks.join_next().await.is_some() {}

@@ -1,4 +1,5 @@
-//! The operations of S3 that the gateway has. All others return NotImplemented, the default of s3s.
+//! Dispatches each S3 operation that the gateway supports to its handler. All other operations
+//! return NotImplemented, the default of the library s3s.
 //!
 //! Each operation begins with [`Tree::of`], which gets the request's caller.
 
@@ -32,7 +33,8 @@ impl S3 for Service {
         let tree = Tree::of(&self.0, &request).await?;
         let bucket = request.input.bucket;
         let location = Some(format!("/{bucket}"));
-        // As in S3's first region, it is no error if the caller has the bucket already.
+        // As in the AWS region us-east-1, creating a bucket that the caller already has is no
+        // error.
         if tree.check_bucket(&bucket).await.is_err() {
             if bucket.contains(".-") || bucket.contains("-.") {
                 return Err(s3s::s3_error!(InvalidBucketName, "a hyphen can't be beside a period"));
@@ -116,7 +118,8 @@ impl S3 for Service {
         request: S3Request<GetObjectTaggingInput>,
     ) -> Reply<GetObjectTaggingOutput> {
         let tree = Tree::of(&self.0, &request).await?;
-        // The AWS CLI asks before it copies a large object.
+        // Objects have no tags, so return an empty set. The operation exists because the AWS CLI
+        // asks for tags before it copies a large object.
         tree.object(&tree.path(&request.input.bucket, &request.input.key)?, false).await?;
         Ok(empty(()))
     }

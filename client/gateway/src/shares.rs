@@ -1,5 +1,6 @@
-//! A limit that users share fairly (R122). A user who has a quarter of the limit gets nothing of
-//! its last quarter, so one user can't starve the others. No call blocks.
+//! A limit on a resource (requests, bytes, uploads) that users share fairly (R122). A user who
+//! already holds a quarter of the limit gets nothing of the last free quarter, so one user can't
+//! starve the others. No call blocks.
 
 use crate::access::OPERATOR;
 use crate::lock;
@@ -20,7 +21,8 @@ struct Taken {
     by_user: HashMap<Arc<str>, usize>,
 }
 
-/// The part of a limit that one request or upload holds. It is released on drop.
+/// A reservation of part of a shared limit, held by one request or upload. The reservation is
+/// released on drop.
 pub(crate) struct Share {
     of: Shares,
     user: Arc<str>,
@@ -32,7 +34,7 @@ impl Shares {
         Self { max, taken: Arc::default() }
     }
 
-    /// An empty share, which can grow later.
+    /// Returns a reservation of zero units for `user`, which can grow later.
     pub(crate) fn share(&self, user: &Arc<str>) -> Share {
         Share { of: self.clone(), user: Arc::clone(user), amount: 0 }
     }
@@ -44,8 +46,8 @@ impl Shares {
 }
 
 impl Share {
-    /// Resizes the share to `amount`. Returns `false`, and changes nothing, if the limit doesn't
-    /// allow that.
+    /// Resizes this reservation to `amount`. Returns `false`, and changes nothing, if the limit
+    /// doesn't allow that.
     pub(crate) fn set(&mut self, amount: usize) -> bool {
         if amount == self.amount {
             return true;
@@ -69,7 +71,8 @@ impl Share {
         self.set(self.amount + 1)
     }
 
-    /// Attaches the share to `bytes`, so that it is released when they are dropped.
+    /// Attaches this reservation to `bytes`, so that the reservation is released when the buffer is
+    /// dropped.
     pub(crate) fn until_sent(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(Counted { bytes, _share: self })
     }

@@ -20,7 +20,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use time::format_description::well_known::Rfc3339;
 
-/// Limit of the request's body, which is read before the sender is authenticated.
+/// Maximum size in bytes of a login request's body. The limit is small, because the body is read
+/// before the sender is authenticated.
 const BODY_BYTES_MAX: usize = 32 << 10;
 /// Timeout for reading the body, and for each call to the leader.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,7 +31,7 @@ const KEYS_AGE_MAX: Duration = Duration::from_secs(1);
 /// An issuer's keys, and when they were read.
 type CachedKeys = Mutex<(Arc<Keys>, Instant)>;
 
-/// The issuers of the configuration.
+/// The OIDC providers in the gateway's configuration, each with its cached public keys.
 pub(crate) struct Issuers(Vec<(Issuer, CachedKeys)>);
 
 fn read(issuer: &Issuer) -> Result<Arc<Keys>, String> {
@@ -48,7 +49,8 @@ impl Issuers {
         issuers.into_iter().map(one).collect::<Result<_, _>>().map(Self)
     }
 
-    /// Verifies a JWT. Returns its login, and its expiry.
+    /// Verifies a JWT. Returns the identity in it (issuer and subject), and its expiry in seconds
+    /// since 1970.
     fn check(&self, text: &str) -> Result<(Login, u64), String> {
         let jwt = Jwt::parse(text)?;
         let found = self.0.iter().find(|(issuer, _)| issuer.issuer == jwt.issuer());
@@ -70,7 +72,8 @@ impl Issuers {
     }
 }
 
-/// Whether a request is for STS. S3 itself has no POST to `/` without a query or with `Action=`.
+/// Returns whether a request is for the AWS Security Token Service (STS), and not for S3. STS
+/// requests are POSTs to `/` without a query or with `Action=`, which S3 never uses.
 pub(crate) fn is_login(request: &hyper::Request<Incoming>) -> bool {
     let uri = request.uri();
     let is_action = uri.query().is_none_or(|query| query.contains("Action="));
@@ -88,8 +91,8 @@ async fn token_for(gateway: &Gateway, login: &Login, end: u64) -> S3Result<Token
     let user = users.into_iter().find(|user| user.logins.contains(login));
     let why = || s3_error!(AccessDenied, "no user has this login: `ebb user add NAME --login`");
     let user = user.ok_or_else(why)?;
-    // Make the token here, not by `AdminCall::Token`: a flood of logins would push the operators'
-    // actions out of the leader's audit log.
+    // Create the token locally, not by `AdminCall::Token`. The metadata leader audits that call, so
+    // a flood of logins would push the operators' actions out of its audit log.
     let server = ebb_rpc::tls::public_key(&gateway.key);
     let token = Token::new(&gateway.key, server, &user.name, user.epoch);
     token.narrow(Caveat::Until(end)).map_err(S3Error::internal_error)
@@ -142,15 +145,16 @@ pub(crate) async fn answer(
         Some(Login { issuer, subject }) => {
             tracing::info!(target: ebb_rpc::AUDIT_ADMIN, user, action = "login", issuer, subject, result, from);
         }
-        // Log this to the ordinary audit log, so that unauthenticated peers can't push real logins
-        // out of the administrators' log.
+        // A login without a valid JWT goes to the ordinary audit log, so that unauthenticated peers
+        // can't push real logins out of the administrators' log.
         None => tracing::info!(target: ebb_rpc::AUDIT, user, action = "login", result, from),
     }
     let (status, text) = match made {
         Ok((token, end)) => {
             let S3Key { access, secret } = S3Key::of_token(&token);
-            // Clients send the session token with each request, so it must contain no secret. It is
-            // the remaining part of our token: the servers' public key.
+            // S3 clients send the AWS session token with each request, so it must contain no
+            // secret. It carries the only part of an Ebbtide token that the two keys lack: the
+            // servers' public key.
             let (session, user) = (hex::encode(token.server()), &token.claims().user);
             let text = format!(
                 "<AssumeRoleWithWebIdentityResponse xmlns=\"https://sts.amazonaws.com/doc/2011-06-15/\">\

@@ -1,4 +1,5 @@
-//! The checksums of S3: of one body, and of an object that is made of parts. No I/O.
+//! Computes S3's checksums (`x-amz-checksum-*`): of one request body, and of an object that is made
+//! of parts. No I/O.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -142,7 +143,8 @@ impl ObjectChecksum {
         if self.text.contains('-') { "COMPOSITE" } else { "FULL_OBJECT" }
     }
 
-    /// The checksum as it is stored in a file's record of headers.
+    /// Returns the checksum as `ALGORITHM.BASE64`, the form in which it is stored with an object's
+    /// headers.
     pub(crate) fn record(&self) -> String {
         format!("{}.{}", self.algorithm.name(), self.text)
     }
@@ -153,8 +155,8 @@ impl ObjectChecksum {
     }
 }
 
-/// The checksum field for an algorithm, in any of the many types of s3s that have one field per
-/// algorithm.
+/// Borrows the field `checksum_crc32`, `checksum_sha1`, … that matches an algorithm. It is a macro
+/// because many unrelated types of the S3 library s3s have these fields.
 macro_rules! field {
     ($of:expr, $algorithm:expr) => {
         match $algorithm {
@@ -167,7 +169,8 @@ macro_rules! field {
     };
 }
 
-/// Sets the checksum field of such a value, if there is a checksum.
+/// Returns `$value`, a reply type of the S3 library s3s, with the matching `checksum_*` field set
+/// to `$sum`, if `$sum` is `Some`.
 macro_rules! with_sum {
     ($value:expr, $sum:expr) => {{
         let mut value = $value;

@@ -1,5 +1,5 @@
-//! The file tree on behalf of one caller: lookups by path, and the folders that keys imply (R127).
-//! Symbolic links are never followed.
+//! Accesses the file system on behalf of one request's caller: looks up paths, and creates and
+//! removes the parent folders that object keys need (R127). Symbolic links are never followed.
 
 use crate::access::{Caller, Right};
 use crate::error::{contended, from_client_error, is_not_found, key_conflict};
@@ -13,11 +13,11 @@ use s3s::{S3Request, S3Result, s3_error};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Most attempts of an operation that can conflict with concurrent requests.
+/// Maximum number of attempts of an operation that can conflict with concurrent requests.
 pub(crate) const ATTEMPTS: u32 = 32;
 
-/// Pauses before a retry, because the conflicting change may not have reached the client's cache
-/// yet.
+/// Sleeps before each attempt but the first, because the change that caused the conflict may not
+/// have reached this gateway's metadata cache yet.
 pub(crate) async fn pause(attempt: u32) {
     if attempt > 0 {
         tokio::time::sleep(Duration::from_millis(attempt.into())).await;
@@ -58,9 +58,9 @@ impl Drop for OpenFile {
 pub(crate) struct Folders {
     /// The deepest folder that exists.
     pub(crate) dir: Attr,
-    /// The inodes of its ancestors, from the root.
+    /// The inodes of the ancestors of `dir`, beginning with the root directory.
     pub(crate) above: Vec<InodeId>,
-    /// The next name of the path exists, but is not a folder.
+    /// Whether resolution stopped at a path component that exists, but is not a folder.
     pub(crate) is_blocked: bool,
 }
 
@@ -100,7 +100,8 @@ impl Tree {
         self.limited_call(self.fs.getattr(inode)).await
     }
 
-    /// Writes a piece of a body or of a copy, if the caller still has the right.
+    /// Writes `piece` to `file` at the offset `at`, after checking that the caller still has the
+    /// right to write.
     pub(crate) async fn write(
         &self,
         file: &OpenFile,
@@ -111,8 +112,9 @@ impl Tree {
         self.fs.write(file.handle, at, piece).await
     }
 
-    /// Resolves `names` from the root. The caller needs `right` at that path, and in the deepest
-    /// folder that exists. The first `bucket_depth` names must exist.
+    /// Resolves the folders of the path `names` from the root directory, as far as they exist. The
+    /// caller needs `right` at that path, and in the deepest folder that exists. Fails with
+    /// `NoSuchBucket` unless the first `bucket_depth` components exist.
     pub(crate) async fn folders(
         &self,
         names: &[String],
@@ -142,7 +144,8 @@ impl Tree {
         Ok(Folders { dir, above, is_blocked })
     }
 
-    /// The folders of an object, and the object if it exists.
+    /// Resolves an object's path. Returns its parent folders as far as they exist, and the object's
+    /// attributes if the object exists.
     pub(crate) async fn find(
         &self,
         path: &Path,
@@ -163,7 +166,8 @@ impl Tree {
         Ok((folders, found))
     }
 
-    /// Creates the missing folders of a path, without markers. Returns the last folder.
+    /// Creates the missing folders of the path `dirs`, without marker objects (`folder/`), so S3
+    /// clients see them only as prefixes. Returns the last folder.
     pub(crate) async fn make_folders(
         &self,
         dirs: &[String],
@@ -191,8 +195,8 @@ impl Tree {
         Err(contended())
     }
 
-    /// Removes the folders of a path that have neither a marker nor entries, the deepest first. The
-    /// bucket's own folder stays.
+    /// Removes the parent folders of `path` that are empty and have no marker object (`folder/`),
+    /// the deepest first. The bucket's top folder stays.
     pub(crate) async fn prune(&self, path: &Path) {
         let (dirs, _) = path.split();
         let Ok(Folders { dir, mut above, .. }) = self.folders(dirs, 0, Right::Write).await else {
@@ -204,8 +208,8 @@ impl Tree {
             if !dir.is_implied || self.caller.check_right(&dir, Right::Write).is_err() {
                 return;
             }
-            // Check for entries first: that saves a Raft log entry for each DELETE but a folder's
-            // last.
+            // Check that the folder is empty before trying to delete it. A failed delete would cost
+            // a Raft log entry for each DELETE but the folder's last.
             let first = self.limited_call(self.fs.read_names(inode, b"", 1)).await;
             let name = dirs[above.len()].as_bytes();
             if !first.is_ok_and(|(entries, _)| entries.is_empty())

@@ -1,9 +1,10 @@
 //! Lists a user's multipart uploads at all gateways (R129).
 //!
-//! Each gateway knows only the uploads that it has begun. The gateway that has the client's request
-//! asks each other gateway for a page, and merges the pages. It signs these requests with the
-//! cluster's key, and checks the client's rights itself. If a gateway doesn't answer, the listing
-//! fails: otherwise a client would believe that a missing upload has ended.
+//! Each gateway knows only the uploads that it has begun. The gateway that receives the client's
+//! request asks each other gateway for a page of uploads, and merges the pages. The receiving
+//! gateway signs these requests with the cluster key, and checks the client's rights itself. If a
+//! gateway doesn't answer, the listing fails: otherwise a client would believe that a missing
+//! upload has ended.
 
 use crate::peers;
 use crate::server::Gateway;
@@ -17,13 +18,14 @@ use std::io::{Error, ErrorKind};
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
-/// Uploads in one page of one gateway.
+/// Maximum number of multipart uploads that one gateway returns to another in one reply.
 pub(crate) const PAGE_UPLOADS: usize = 256;
-/// Most gateways that one listing asks at once.
+/// Maximum number of other gateways that one listing queries concurrently.
 const ASKED_MAX: usize = 4;
-/// The time in which a gateway must send its page.
+/// Timeout for another gateway to return a page of its multipart uploads.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The header with the MAC of a request's query.
+/// The HTTP header in which a gateway sends the MAC of the URL's query, which authenticates the
+/// request to another gateway.
 const MAC_HEADER: &str = "x-ebb-uploads";
 const PURPOSE: &[u8] = b"ebb-gateway-list-uploads";
 
@@ -35,7 +37,7 @@ pub(crate) struct Listed {
     pub(crate) begun: SystemTime,
 }
 
-/// The request for one gateway's next uploads.
+/// A request to one gateway for the next page of a user's multipart uploads.
 pub(crate) struct PageRequest {
     pub(crate) user: String,
     pub(crate) bucket: String,
@@ -69,8 +71,8 @@ impl PageRequest {
     }
 }
 
-/// Answers another gateway's request for a page. `None` if the request is something else, or its
-/// MAC is invalid.
+/// Answers another gateway's request for a page of this gateway's multipart uploads. Returns `None`
+/// if `request` is no such request, or its MAC is invalid.
 pub(crate) fn answer<B>(gateway: &Gateway, request: &hyper::Request<B>) -> Option<HttpResponse> {
     let mac = hex::decode(request.headers().get(MAC_HEADER)?).ok()?;
     let query = request.uri().query()?;
@@ -79,7 +81,7 @@ pub(crate) fn answer<B>(gateway: &Gateway, request: &hyper::Request<B>) -> Optio
     Some(HttpResponse::new(Body::from(serde_json::to_vec(&page).ok()?)))
 }
 
-/// Asks another gateway for a page.
+/// Fetches a page of multipart uploads from the gateway at `peer`.
 async fn ask(gateway: &Gateway, peer: SocketAddr, query: &str) -> S3Result<Vec<Listed>> {
     let page = async {
         let mac = hex::encode(gateway.key.sign(&[PURPOSE, query.as_bytes()]));
@@ -91,13 +93,14 @@ async fn ask(gateway: &Gateway, peer: SocketAddr, query: &str) -> S3Result<Vec<L
     };
     match tokio::time::timeout(PAGE_TIMEOUT, page).await.unwrap_or_else(|e| Err(e.into())) {
         Ok(page) => Ok(page),
-        // That gateway has exited, so it has no uploads. Its session has just not expired yet.
+        // A refused connection means that the other gateway has exited, so it has no uploads. It
+        // was asked only because its session has not expired yet.
         Err(e) if e.kind() == ErrorKind::ConnectionRefused => Ok(Vec::new()),
         Err(e) => Err(s3_error!(ServiceUnavailable, "another gateway doesn't answer: {e}")),
     }
 }
 
-/// The uploads of all gateways that match a request, in order.
+/// A cursor over the matching multipart uploads of all gateways, ordered by key and then by id.
 pub(crate) struct AllUploads<'a> {
     gateway: &'a Gateway,
     peers: Vec<SocketAddr>,
@@ -127,8 +130,9 @@ impl<'a> AllUploads<'a> {
         Ok(self.page.next())
     }
 
-    /// The next page over all gateways. Each of its uploads is on the next page of its own gateway,
-    /// so one page from each gateway is enough.
+    /// Fetches the next page of uploads from every gateway, and merges them into one page. One page
+    /// from each gateway is enough, because the first N uploads overall are among the first N of
+    /// their own gateways.
     async fn merged_page(&self, request: &PageRequest) -> S3Result<Vec<Listed>> {
         let (mut merged, query) = (self.gateway.uploads.list(request), request.to_query());
         let asks = Vec::from_iter(self.peers.iter().map(|peer| ask(self.gateway, *peer, &query)));
@@ -136,7 +140,7 @@ impl<'a> AllUploads<'a> {
         while let Some(page) = pages.try_next().await? {
             merged.extend(page);
             merged.sort();
-            // Two addresses may lead to one gateway.
+            // Remove duplicates, because one gateway may have been asked under two addresses.
             merged.dedup();
             merged.truncate(PAGE_UPLOADS);
         }

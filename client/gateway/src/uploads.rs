@@ -1,8 +1,9 @@
-//! The multipart uploads of this gateway, and where their parts are (R129).
+//! The table of this gateway's multipart uploads, and the file offsets of their parts (R129).
 //!
-//! An upload has one tmpfile, in which part n begins at n − 1 times the length of the first part. A
-//! part that doesn't fit there, or whose place was assigned before, is appended to a second
-//! tmpfile, the *overflow file*. So no two requests write the same bytes.
+//! An upload has one main tmpfile (a file without a name), in which part n begins at n − 1 times
+//! the length of the first part. A part that is too long for its slot, or whose part number was
+//! uploaded before, is appended to a second tmpfile, the *overflow file*. So no two requests write
+//! the same bytes.
 
 use crate::access::Caller;
 use crate::keys::Path;
@@ -21,18 +22,21 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{OnceCell, RwLock, watch};
 
-/// Unfinished uploads of one gateway.
+/// Maximum number of unfinished multipart uploads at one gateway.
 const UPLOADS_MAX: usize = 4_096;
-/// Parts of all these uploads.
+/// Maximum number of parts in all unfinished multipart uploads of one gateway.
 const PARTS_MAX: usize = 400_000;
-/// An upload without a request for this time is aborted.
+/// A multipart upload is aborted if it gets no request for this long.
 const IDLE_MAX: Duration = Duration::from_secs(24 * 3_600);
-/// Finished uploads that are remembered, for a Complete that is sent again.
+/// Maximum number of completed uploads whose results are remembered, so that a retried
+/// CompleteMultipartUpload gets the same reply.
 const FINISHED_MAX: usize = 4_096;
-/// Parts in the overflow file begin at multiples of this, so that no two share a block.
+/// Parts in an upload's overflow file begin at multiples of this number of bytes, so that no two
+/// parts share a block.
 const ALIGN_BYTES: u64 = 4_096;
 
-/// Where the bytes of a part are.
+/// The location of an uploaded part: in the upload's main file or overflow file, and at which
+/// offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
     pub(crate) is_overflow: bool,
@@ -46,19 +50,23 @@ pub(crate) struct Part {
     pub(crate) time: SystemTime,
 }
 
-/// Assigns each part its place. No I/O.
+/// Assigns each part of a multipart upload a byte range, in the upload's main file or in its
+/// overflow file. No I/O.
 #[derive(Debug, Default)]
 pub(crate) struct PartAllocator {
-    /// The part numbers whose places in the main file are assigned.
+    /// The part numbers that already have a byte range in the main file. A repeated upload of such
+    /// a part goes to the overflow file.
     used: BTreeSet<u16>,
-    /// The end of the last assigned place in the main file.
+    /// The end offset of the last byte range that was assigned in the main file.
     pub(crate) end: u64,
-    /// The end of the last assigned place in the overflow file.
+    /// The offset at which the next part in the overflow file begins.
     overflow_end: u64,
 }
 
 impl PartAllocator {
-    /// A place for a part, if parts are `stride` bytes apart.
+    /// Assigns a byte range to a part. The part begins at `(number - 1) * stride` in the main file
+    /// if it fits there and that range is unused. Otherwise the part is appended to the overflow
+    /// file.
     pub(crate) fn place(&mut self, number: u16, length: u64, stride: Option<u64>) -> Place {
         let at = stride.filter(|stride| length <= *stride).map(|s| s * u64::from(number - 1));
         if let Some(at) = at.filter(|at| at + length <= FILE_BYTES_MAX)
@@ -73,7 +81,7 @@ impl PartAllocator {
     }
 }
 
-/// The result of a Complete.
+/// The etag and checksum of the object that a CompleteMultipartUpload creates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Outcome {
     pub(crate) etag: Etag,
@@ -84,12 +92,13 @@ pub(crate) struct Outcome {
 pub(crate) struct UploadState {
     pub(crate) allocator: PartAllocator,
     pub(crate) parts: BTreeMap<u16, Part>,
-    /// A write has failed. It is unknown which part it belonged to, so the upload can't be
-    /// completed.
+    /// Whether a write to the upload's files has failed. It is unknown which part lost data, so the
+    /// upload can't be completed.
     pub(crate) is_broken: bool,
 }
 
-/// The user, bucket and key of an upload. A request must match them, and the upload's id.
+/// The user, bucket and key of a multipart upload. Each request for the upload must match all
+/// three, in addition to the upload's id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) user: Arc<str>,
@@ -109,13 +118,14 @@ pub(crate) struct Upload {
     pub(crate) begun: SystemTime,
     pub(crate) file: Arc<OpenFile>,
     pub(crate) overflow: OnceCell<Arc<OpenFile>>,
-    /// The distance between two parts in `file`.
+    /// The distance in bytes between the offsets of consecutive parts in `file`. `None` until a
+    /// part's length has determined it.
     pub(crate) stride: watch::Sender<Option<u64>>,
     /// Whether parts may still be written. Each write holds a read lock.
     pub(crate) is_open: RwLock<bool>,
     pub(crate) state: Mutex<UploadState>,
-    /// The assembled file, once a Complete has made it. Complete and Abort hold this lock while
-    /// they run.
+    /// The file with all parts in order, once a CompleteMultipartUpload has built it. The requests
+    /// that complete or abort the upload hold this lock while they run.
     pub(crate) assembled_file: tokio::sync::Mutex<Option<(Outcome, Arc<OpenFile>)>>,
 }
 
@@ -129,8 +139,8 @@ struct Entry {
 #[derive(Default)]
 struct Table {
     open: HashMap<String, Entry>,
-    /// Two generations of finished uploads, the newer first. The older is dropped when the newer is
-    /// full.
+    /// The results of completed uploads, by upload id, in two maps with the newer first. When the
+    /// newer map is full, it replaces the older map, which bounds the memory.
     finished: [HashMap<String, (Target, Outcome)>; 2],
 }
 
@@ -139,7 +149,7 @@ fn too_many() -> s3s::S3Error {
 }
 
 pub(crate) struct Uploads {
-    /// The address at which other gateways reach this one.
+    /// The address at which other gateways reach this gateway. It is embedded in each upload id.
     pub(crate) owner: SocketAddr,
     table: Mutex<Table>,
     uploads: Shares,
@@ -177,14 +187,16 @@ impl Uploads {
         Ok(Arc::clone(&entry.upload))
     }
 
-    /// Counts an attempt to write a part.
+    /// Counts an attempt to write a part against the limit on parts. Fails with `SlowDown` if the
+    /// limit is reached.
     pub(crate) fn count_part(&self, id: &str) -> S3Result<()> {
         let mut table = lock(&self.table);
         let entry = table.open.get_mut(id).ok_or_else(no_such_upload)?;
         entry.parts.add_one().then_some(()).ok_or_else(too_many)
     }
 
-    /// Forgets an upload, and remembers its outcome if it has one.
+    /// Removes a multipart upload from the table. If the upload was completed, remembers `outcome`
+    /// for a retried request.
     pub(crate) fn end(&self, id: &str, outcome: Option<(Target, Outcome)>) {
         let mut table = lock(&self.table);
         table.open.remove(id);
@@ -200,7 +212,8 @@ impl Uploads {
         (of == target).then(|| outcome.clone())
     }
 
-    /// The first uploads that a request asks for, in order.
+    /// Returns the first page of this gateway's uploads that match `request`, ordered by key and
+    /// then by id.
     pub(crate) fn list(&self, request: &PageRequest) -> Vec<Listed> {
         let table = lock(&self.table);
         let all = table.open.iter().map(|(id, entry)| (&entry.upload.target, id, &entry.upload));
@@ -212,8 +225,8 @@ impl Uploads {
             .collect()
     }
 
-    /// Aborts the uploads that have been idle for too long. Returns the ids of the others, each
-    /// with the caller who began it.
+    /// Aborts the uploads that have been idle for too long. Returns the id of each remaining
+    /// upload, with the caller who began that upload.
     pub(crate) fn sweep(&self) -> Vec<(String, Caller)> {
         let open = &mut lock(&self.table).open;
         open.retain(|_, entry| entry.used.elapsed() < IDLE_MAX);

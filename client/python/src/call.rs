@@ -1,5 +1,6 @@
-//! One call of the library, as a Python object. A Python thread polls the call itself (`wait`), or
-//! the runtime runs it for an event loop (`start`).
+//! Wraps one asynchronous call of the Rust library as a Python object. Either a Python thread polls
+//! the call itself (`wait`), or the tokio runtime runs the call for an asyncio event loop
+//! (`start`).
 
 use crate::failure::{Failure, Result};
 use crate::process::{Process, ProcessLocal, lock, stop_if_terminating};
@@ -20,7 +21,8 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 /// A waiting thread checks for signals, and shows progress, at this interval.
 const TICK: Duration = Duration::from_millis(100);
-/// Larger results are copied without the GIL.
+/// Maximum size in bytes of a result that is copied while holding the GIL. The GIL is released to
+/// copy a larger result.
 const COPY_WITH_GIL_BYTES_MAX: usize = 256 << 10;
 
 /// A result that becomes a Python object once a thread has the GIL.
@@ -57,7 +59,7 @@ impl Output for Bytes {
     }
 }
 
-/// The fields of `ebbtide.Meta`.
+/// Converts file metadata to a tuple with the fields of the Python class `ebbtide.Meta`.
 impl Output for Meta {
     fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let kind = match self.kind {
@@ -83,7 +85,7 @@ impl<T: Output> Output for Vec<T> {
     }
 }
 
-/// The value, or the exception as a value.
+/// Converts a result to its value, or to an exception object that is returned and not raised.
 impl<T: Output> Output for Result<T> {
     fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
         match *self {
@@ -128,16 +130,17 @@ impl Wake for Unpark {
 /// Counts the bytes that a call has read or written so far.
 pub(crate) type ByteCounter = Arc<AtomicU64>;
 
-/// A call of the library. It does nothing until `wait` or `start`.
+/// One asynchronous call of the Rust library, as a Python object. The call does nothing until
+/// Python invokes `wait` or `start`.
 #[pyclass(frozen, module = "ebbtide._native")]
 pub(crate) struct Call {
     process: &'static Process,
-    /// Locked during each poll. So once `cancel` has the lock, the call no longer touches Python's
-    /// memory.
+    /// The call's future, or its result. The mutex is held during each poll, so once `cancel` has
+    /// the lock, the future no longer touches Python's memory.
     state: ProcessLocal<Arc<Mutex<CallState>>>,
     task: Mutex<Option<ProcessLocal<tokio::task::AbortHandle>>>,
     transferred: Option<ByteCounter>,
-    /// The `bytes` that the call fills, and then returns.
+    /// The Python `bytes` object that a read fills, and then returns as its result.
     result_bytes: Option<Py<PyBytes>>,
     _buffers: HeldBuffers,
 }
@@ -171,8 +174,9 @@ impl Call {
         self.state.get().ok_or_else(forked)
     }
 
-    /// Polls on this thread for at most a [`TICK`]. Returns whether the call has ended. The
-    /// thread parks with a timeout, because a tokio timer would also wake a thread of the runtime.
+    /// Polls the call's future on this thread for at most one [`TICK`]. Returns whether the call
+    /// has ended. The thread parks with a timeout, because a tokio timer would also wake a thread
+    /// of the runtime.
     fn poll_for_a_tick(&self, state: &Mutex<CallState>) -> bool {
         let _runtime = self.process.runtime().enter();
         let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
@@ -187,8 +191,9 @@ impl Call {
 
 #[pymethods]
 impl Call {
-    /// Waits without the GIL, and returns the result. Meanwhile calls `tick` with the bytes so
-    /// far. An exception of `tick` or of a signal's handler cancels the call.
+    /// Waits for the call without holding the GIL, and returns the result. Meanwhile periodically
+    /// invokes the progress callback `tick` with the number of bytes transferred. An exception from
+    /// `tick` or from a signal handler cancels the call.
     #[pyo3(signature = (tick=None))]
     fn wait(&self, py: Python<'_>, tick: Option<&Bound<'_, PyAny>>) -> PyResult<Py<PyAny>> {
         stop_if_terminating(py);
@@ -207,21 +212,24 @@ impl Call {
         }
     }
 
-    /// Lets the runtime run the call. At its end `notifier` gets `number`, and is readable.
+    /// Starts the call on the tokio runtime. When the call ends, `number` is added to `notifier`,
+    /// whose descriptor becomes readable.
     fn start(&self, py: Python<'_>, notifier: &Notifier, number: u64) -> PyResult<()> {
         stop_if_terminating(py);
         let (state, notifier) = (Arc::clone(self.state()?), notifier.get()?);
         let task = self.process.runtime().spawn(async move {
             std::future::poll_fn(|cx| lock(&state).poll(cx)).await;
             lock(&notifier.ended).push(number);
-            // The write fails only if the eventfd's counter is full, and then it is readable.
+            // Ignore the error: the write fails only if the eventfd's counter is full, and then the
+            // eventfd is readable anyway.
             let _ = notifier.fd.write(1);
         });
         *lock(&self.task) = Some(ProcessLocal::new(task.abort_handle()));
         Ok(())
     }
 
-    /// Takes the result of a call that has ended. A second `result` fails.
+    /// Takes the result of a call that has ended. Fails if the call is still running, was
+    /// cancelled, or its result was already taken.
     fn result(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         stop_if_terminating(py);
         let mut state = lock(self.state()?);
@@ -242,8 +250,8 @@ impl Call {
         }
     }
 
-    /// Stops a running call. A change that the call has sent may still happen. A call that has
-    /// ended keeps its result.
+    /// Cancels the call if it is running. A change that the call has already sent to the cluster
+    /// may still take effect. A call that has ended keeps its result.
     fn cancel(&self) {
         let Some(state) = self.state.get() else { return };
         let mut state = lock(state);
@@ -272,11 +280,13 @@ impl Drop for Call {
 
 struct NotifierState {
     fd: EventFd,
-    /// The numbers of the calls that have ended.
+    /// The numbers that Python passed to `Call::start`, for the calls that have ended since the
+    /// last `take`.
     ended: Mutex<Vec<u64>>,
 }
 
-/// A descriptor that is readable when calls have ended. An event loop watches it.
+/// An eventfd that becomes readable when calls have ended. An asyncio event loop watches the
+/// descriptor.
 #[pyclass(frozen, module = "ebbtide._native")]
 pub(crate) struct Notifier(ProcessLocal<Arc<NotifierState>>);
 

@@ -19,16 +19,17 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::{OnceCell, Semaphore};
 
-/// Files, and ranges, that one call reads or writes at a time.
+/// Maximum number of files, and of byte ranges, that one batch call reads or writes concurrently.
 const AT_ONCE: usize = 64;
 /// `get` returns a range up to this size as `bytes`. For a larger range it returns the open file.
 const ONE_STEP_BYTES_MAX: u64 = 1 << 20;
 /// How long a connect waits for a cluster, unless the client's timeout is shorter.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a close waits for the end of the session. After that the session just expires.
+/// Timeout for closing the session with the cluster. If it passes, the session is left to expire.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where a cluster is, and the secret for it: `ClusterAccess` of `_types.py`.
+/// The addresses of a cluster's metadata servers, and the credential for the cluster. Mirrors the
+/// Python class `ClusterAccess` in `_types.py`.
 #[derive(FromPyObject)]
 struct ClusterAccess {
     servers: String,
@@ -38,7 +39,7 @@ struct ClusterAccess {
     token_file: Option<PathBuf>,
 }
 
-/// `PutOptions` of `_types.py`.
+/// The options of a put. Mirrors the Python class `PutOptions` in `_types.py`.
 #[derive(FromPyObject)]
 struct PutOptions {
     if_absent: bool,
@@ -46,7 +47,7 @@ struct PutOptions {
     sync: bool,
 }
 
-/// `JobHints` of `_types.py`.
+/// The expected resource needs of a job. Mirrors the Python class `JobHints` in `_types.py`.
 #[derive(FromPyObject)]
 struct Hints {
     latency_sensitive: bool,
@@ -73,12 +74,14 @@ pub(crate) fn find(
     })
 }
 
-/// One session, in one process.
+/// A client's session with the cluster, which belongs to one process. It connects at the first
+/// call.
 pub(crate) struct Session {
     config: Config,
     timeout: Duration,
     client: OnceCell<Client>,
-    /// Whether a put has returned before its name was durable.
+    /// Whether a put without `sync` was made, whose file may not be durable yet. If so, closing the
+    /// session syncs first.
     has_unsynced: AtomicBool,
     /// The task that closes the session, once a close has begun.
     closing: OnceLock<Shared<BoxFuture<'static, Result<()>>>>,
@@ -104,19 +107,22 @@ impl Session {
         self.client.get_or_try_init(connect).await.cloned()
     }
 
-    /// Makes all puts durable, and ends the session. One task of the runtime does that, and all
-    /// callers wait for the task. The first caller can't do it: SIGTERM may stop its thread.
+    /// Makes all puts durable, and ends the session. The work runs in one task of the runtime, for
+    /// which all callers wait. It can't run on the first caller's thread, because SIGTERM may park
+    /// that thread for good.
     pub(crate) async fn close(self: &Arc<Self>) -> Result<()> {
         let session = Arc::clone(self);
         let close = async move {
-            // This waits for a connect that another thread has begun.
+            // Wait for a connect that another thread has begun. The initializer fails on purpose,
+            // so that a session that never connected doesn't connect now.
             let connected = session.client.get_or_try_init(async || Err(()));
             let Ok(Ok(client)) = tokio::time::timeout(CLOSE_TIMEOUT, connected).await else {
                 return Ok(());
             };
             let synced =
                 if session.has_unsynced.load(Relaxed) { client.sync().await } else { Ok(()) };
-            // The sync has decided about all puts. So a failed disconnect loses nothing.
+            // Ignore a failed disconnect, which loses nothing: the sync above has already made all
+            // puts durable, or has returned their error.
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, client.disconnect()).await;
             Ok(synced?)
         };
@@ -130,12 +136,14 @@ impl Session {
 pub(crate) struct Connection {
     config: Config,
     timeout: Duration,
-    /// Only a thread with the GIL locks this. A fork needs the GIL, so no child finds it locked.
+    /// The current session, if any. Only a thread that holds the GIL locks this mutex. A fork needs
+    /// the GIL too, so a forked child never finds the mutex locked.
     session: Mutex<Option<ProcessLocal<Arc<Session>>>>,
 }
 
 impl Connection {
-    /// The session of this process. Makes a new one at the first call, after a fork or a close.
+    /// Returns this process's session with the cluster. Creates a new session at the first call,
+    /// after a fork, and after a close.
     fn session(&self, py: Python<'_>) -> PyResult<(&'static Process, Arc<Session>)> {
         let process = Process::get(py)?;
         let mut slot = lock(&self.session);
@@ -164,7 +172,8 @@ impl Connection {
         Ok(Call::new(process, async move { work(session.client().await?).await }))
     }
 
-    /// Converts the options. For a put without a sync, notes that the close has to sync.
+    /// Converts Python's put options to the library's. If the put doesn't sync, records that
+    /// closing the session must sync.
     fn prepare_put(&self, py: Python<'_>, options: PutOptions) -> PyResult<Put> {
         let PutOptions { if_absent, if_version, sync } = options;
         let if_version = if_version.map(|version| version.parse()).transpose();
@@ -212,14 +221,15 @@ async fn get_ranges(
     stream::iter(all).buffer_unordered(AT_ONCE).collect().await
 }
 
-/// `ebbtide.Client` documents the calls.
+/// The methods that Python calls. The Python class `ebbtide.Client` documents each of them.
 #[pymethods]
 impl Connection {
     #[new]
     fn new(access: ClusterAccess, timeout: Duration) -> PyResult<Self> {
         let ClusterAccess { servers, is_token, secret, token_file } = access;
         let config = if is_token {
-            // A worker on another machine may lack the file.
+            // Prefer the token file, but fall back to the token's text: a worker process on another
+            // machine may lack the file.
             token_file
                 .and_then(|file| Config::with_token_file(&servers, file).ok())
                 .map_or_else(|| Config::with_token(&servers, &secret), Ok)
@@ -263,7 +273,7 @@ impl Connection {
         Ok(call?.with_buffers(buffers, transferred))
     }
 
-    /// Puts several files, and then syncs once.
+    /// Returns a call that writes several files, and then makes them all durable with one sync.
     fn put_many(&self, py: Python<'_>, files: Vec<(String, PyBuffer<u8>)>) -> PyResult<Call> {
         let (mut buffers, transferred) = (HeldBuffers::default(), ByteCounter::default());
         let files = files.into_iter().map(|(path, data)| Ok((path, buffers.source(data)?)));
@@ -297,7 +307,8 @@ impl Connection {
         self.call(py, async move |client| get(&client, &path, span, process).await)
     }
 
-    /// Each result is `bytes` or an exception.
+    /// Returns a call that reads several byte ranges. The call's result is a list with a `bytes` or
+    /// an exception object for each range.
     fn get_many(
         &self,
         py: Python<'_>,
@@ -394,7 +405,7 @@ impl Connection {
         self.call(py, async move |client| Ok(client.copy(&source, &target, options).await?))
     }
 
-    /// The result is the job's directory.
+    /// Returns a call that begins a job. The call's result is the path of the job's directory.
     fn begin_job(&self, py: Python<'_>, label: String, hints: Hints) -> PyResult<Call> {
         let Hints { latency_sensitive, concurrency, capacity_bytes, peak_bytes_per_s } = hints;
         let hints = JobHints { latency_sensitive, concurrency, capacity_bytes, peak_bytes_per_s };

@@ -1,4 +1,4 @@
-//! Errors of the library as Python's exceptions.
+//! Converts the errors of the Rust library to Python exceptions.
 
 use ebbtide::{Error, ErrorKind};
 use pyo3::exceptions::{PyOSError, PyRuntimeError, PyValueError};
@@ -13,9 +13,9 @@ pub(crate) type Result<T> = std::result::Result<T, Failure>;
 #[derive(Clone)]
 pub(crate) enum Failure {
     Library(Error),
-    /// An `OSError` with this number, which chooses the subclass.
+    /// Becomes a Python `OSError` with this errno and message. The errno selects the subclass.
     Os(i32, String),
-    /// A `ValueError`.
+    /// Becomes a Python `ValueError` with this message.
     Value(String),
     Panic,
 }

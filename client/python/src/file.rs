@@ -1,4 +1,5 @@
-//! Open files. Python keeps their positions.
+//! Files that are open for reading or writing. Each call takes an explicit offset; the Python code
+//! tracks the file position.
 
 use crate::call::{ByteCounter, Call, Output};
 use crate::failure::{Failure, Result};
@@ -11,7 +12,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// The bounds of a slice: negative ones count from the end.
+/// The start and end of a byte range, as in a Python slice: a negative value counts from the end of
+/// the file.
 #[derive(Clone, Copy)]
 pub(crate) struct Span(pub(crate) Option<i64>, pub(crate) Option<i64>);
 
@@ -43,7 +45,8 @@ impl Reader {
         Self { process, meta: file.meta().clone(), file: ProcessLocal::new(Arc::new(file)) }
     }
 
-    /// A call that reads from `offset` into `sink`, until the sink is full or the file ends.
+    /// Returns a call that reads the file from `offset` into the buffer `sink`, until the buffer is
+    /// full or the file ends.
     fn fill(&self, offset: u64, mut sink: Sink, buffers: HeldBuffers) -> PyResult<Call> {
         let file = self.file.get().cloned().ok_or_else(opened_by_parent)?;
         let range = offset..offset.saturating_add(sink.capacity() as u64);
@@ -68,20 +71,22 @@ impl Reader {
         Box::new(self.meta.clone()).object(py)
     }
 
-    /// False in a forked child.
+    /// Whether this process opened the file. False in a forked child, which can't use the file.
     #[getter]
     fn is_of_this_process(&self) -> bool {
         self.file.get().is_some()
     }
 
-    /// The result is a new `bytes` of at most `length` bytes.
+    /// Returns a call that reads at most `length` bytes from `offset`. The call's result is a new
+    /// `bytes`.
     fn read(&self, py: Python<'_>, offset: u64, length: u64) -> PyResult<Call> {
         let mut buffers = HeldBuffers::default();
         let (bytes, sink) = buffers.bytes(py, length.min(self.meta.size.saturating_sub(offset)))?;
         Ok(self.fill(offset, sink, buffers)?.with_result_bytes(bytes))
     }
 
-    /// The result is the number of bytes.
+    /// Returns a call that reads from `offset` into `buffer`. The call's result is the number of
+    /// bytes read.
     fn read_into(&self, offset: u64, buffer: PyBuffer<u8>) -> PyResult<Call> {
         let mut buffers = HeldBuffers::default();
         self.fill(offset, buffers.sink(buffer)?, buffers)
@@ -92,7 +97,8 @@ impl Reader {
 #[pyclass(frozen, module = "ebbtide._native")]
 pub(crate) struct Writer {
     process: &'static Process,
-    /// `None` after `finish`. A write holds the lock, so `finish` waits for it.
+    /// The file being written; `None` after `finish`. Each write holds the read lock, so `finish`
+    /// waits for running writes.
     file: ProcessLocal<Arc<tokio::sync::RwLock<Option<ebbtide::Writer>>>>,
 }
 
@@ -108,7 +114,7 @@ fn still_open<T>(file: Option<T>) -> Result<T> {
 
 #[pymethods]
 impl Writer {
-    /// False in a forked child.
+    /// Whether this process opened the file. False in a forked child, which can't use the file.
     #[getter]
     fn is_of_this_process(&self) -> bool {
         self.file.get().is_some()

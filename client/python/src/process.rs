@@ -1,4 +1,5 @@
-//! The state of one process: its runtime and its sessions. A forked child makes its own.
+//! The per-process state of the module: the tokio runtime, and the sessions with clusters. A forked
+//! child creates its own state.
 
 use crate::call::Call;
 use crate::connection::Session;
@@ -9,9 +10,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// Most threads of the runtime. They read the sockets, and check and decrypt the data.
+/// Maximum number of the tokio runtime's worker threads, which read the sockets, and verify and
+/// decrypt the data.
 const THREADS_MAX: usize = 4;
-/// The longest time between SIGTERM and the end of the process.
+/// Maximum time for closing the sessions after SIGTERM. Then the process ends anyway.
 const TERM_GRACE: Duration = Duration::from_secs(5);
 
 /// A value that only the process that made it may use or drop. In a forked child the value's
@@ -27,7 +29,8 @@ impl<T> ProcessLocal<T> {
         Self { pid: raw::pid(), value: Some(value) }
     }
 
-    /// `None` in a forked child.
+    /// Returns the value, or `None` if this process is a forked child of the process that created
+    /// the value.
     pub(crate) fn get(&self) -> Option<&T> {
         self.value.as_ref().filter(|_| self.pid == raw::pid())
     }
@@ -53,11 +56,13 @@ pub(crate) struct Process {
 
 struct ModuleState {
     process: Option<ProcessLocal<&'static Process>>,
-    /// Whether this process is a worker, which `Pool.terminate` may end.
+    /// Whether this process is a `multiprocessing` worker, which `Pool.terminate` may end with
+    /// SIGTERM.
     is_worker: bool,
 }
 
-/// Only a thread with the GIL locks this. A fork needs the GIL, so no child finds it locked.
+/// The module's global state. Only a thread that holds the GIL locks this mutex. A fork needs the
+/// GIL too, so a forked child never finds the mutex locked.
 static MODULE_STATE: Mutex<ModuleState> =
     Mutex::new(ModuleState { process: None, is_worker: false });
 
@@ -68,7 +73,8 @@ impl ModuleState {
 }
 
 impl Process {
-    /// The state of this process. The first call starts its threads.
+    /// Returns the state of this process. The first call in a process starts the tokio runtime's
+    /// threads.
     pub(crate) fn get(_gil: Python<'_>) -> PyResult<&'static Self> {
         let mut state = lock(&MODULE_STATE);
         if let Some(process) = state.process() {
@@ -111,7 +117,8 @@ impl Process {
         let (mut signals, pipe) = std::io::pipe()?;
         std::thread::Builder::new().name("ebb-sigterm".into()).spawn(move || {
             if signals.read_exact(&mut [0]).is_ok() {
-                // The process is ending, so there is no caller to tell.
+                // Ignore errors from closing the sessions: the process is ending, and there is no
+                // caller to report them to.
                 let ending = async { tokio::time::timeout(TERM_GRACE, self.disconnect()).await };
                 let _ = self.runtime.block_on(ending);
                 raw::terminate();
@@ -122,23 +129,24 @@ impl Process {
     }
 }
 
-/// After SIGTERM, parks the calling thread until the process ends. Otherwise its call could begin a
-/// new session, or fail because its session was closed.
+/// If SIGTERM has arrived, parks the calling thread until the process ends. Otherwise the thread's
+/// call could open a new session, or fail because its session was just closed.
 pub(crate) fn stop_if_terminating(py: Python<'_>) {
     while raw::is_terminating() {
         py.detach(std::thread::park);
     }
 }
 
-/// A call that ends the sessions of this process, or `None` if it has had none. A later call of a
-/// client connects again.
+/// Returns a call that closes all sessions of this process, or `None` if the process has had no
+/// session. A client that is used afterwards connects again.
 #[pyfunction]
 pub(crate) fn disconnect_all() -> Option<Call> {
     let process = lock(&MODULE_STATE).process()?;
     Some(Call::new(process, process.disconnect()))
 }
 
-/// From now on, SIGTERM ends the sessions before it ends this process.
+/// Arranges that SIGTERM first closes this process's sessions with the cluster, and only then ends
+/// the process.
 #[pyfunction]
 pub(crate) fn disconnect_at_sigterm() -> PyResult<()> {
     let mut state = lock(&MODULE_STATE);

@@ -1,4 +1,5 @@
-//! All `unsafe` of this crate: Python's memory without the GIL, and handlers of fork and SIGTERM.
+//! All `unsafe` code of this crate: access to Python's memory without the GIL, and the handlers for
+//! fork and SIGTERM.
 
 #![allow(unsafe_code)]
 
@@ -16,18 +17,20 @@ use std::sync::atomic::{AtomicI32, AtomicU32, Ordering::SeqCst};
 #[derive(Default)]
 pub(crate) struct HeldBuffers(Vec<Box<dyn Any + Send + Sync>>);
 
-/// Memory that a call reads.
+/// The address and length of a Python buffer whose bytes a call reads, such as the data of a put.
 pub(crate) struct Source(*const u8, usize);
-// SAFETY: the memory stays where it is while its `HeldBuffers` lives, for all threads.
+// SAFETY: the buffer's memory doesn't move while the `HeldBuffers` that holds the buffer lives, and
+// any thread may access it.
 unsafe impl Send for Source {}
 
-/// Memory that a call fills from its beginning. It may be uninitialised.
+/// A Python buffer that a read fills from its beginning. The memory may be uninitialised.
 pub(crate) struct Sink {
     start: *mut u8,
     capacity: usize,
     filled: usize,
 }
-// SAFETY: as for `Source`.
+// SAFETY: the buffer's memory doesn't move while the `HeldBuffers` that holds the buffer lives, and
+// any thread may access it.
 unsafe impl Send for Sink {}
 
 impl HeldBuffers {
@@ -51,7 +54,8 @@ impl HeldBuffers {
         self.hold(buffer).map(|(start, capacity)| Sink { start, capacity, filled: 0 })
     }
 
-    /// A new `bytes` of `len` bytes. Python may see only the part that the sink has filled.
+    /// Allocates an uninitialised Python `bytes` of `len` bytes, and returns it with a [`Sink`]
+    /// that fills it. Python code may be given only the part that the sink has filled.
     pub(crate) fn bytes(&mut self, py: Python<'_>, len: u64) -> PyResult<(Py<PyBytes>, Sink)> {
         let too_large = || {
             PyMemoryError::new_err(format!(
@@ -71,7 +75,8 @@ impl HeldBuffers {
     }
 }
 
-/// The first `filled` bytes of a result of [`HeldBuffers::bytes`].
+/// Returns the first `filled` bytes of an object from [`HeldBuffers::bytes`]: the object itself if
+/// it is completely filled, and else a copy.
 pub(crate) fn filled_part(bytes: Bound<'_, PyBytes>, filled: usize) -> Bound<'_, PyBytes> {
     if bytes.len().is_ok_and(|len| len == filled) {
         return bytes;
@@ -107,7 +112,8 @@ impl Sink {
     pub(crate) fn push(&mut self, piece: &[u8]) {
         let len = piece.len().min(self.capacity - self.filled);
         if len > 0 {
-            // SAFETY: the range is inside the sink's memory, and `piece` is memory of Rust.
+            // SAFETY: the range is inside the sink's memory. `piece` is owned by Rust, not by
+            // Python, so the two don't overlap.
             unsafe { self.start.add(self.filled).copy_from_nonoverlapping(piece.as_ptr(), len) };
         }
         self.filled += len;
@@ -116,12 +122,14 @@ impl Sink {
 
 static PID: AtomicU32 = AtomicU32::new(0);
 
-/// The ID of this process. Each call needs it ten times, so it is cached.
+/// Returns the id of this process. The id is cached, because each call of the library checks it
+/// about ten times.
 pub(crate) fn pid() -> u32 {
     PID.load(SeqCst)
 }
 
-/// Sets [`pid`], now and in each forked child.
+/// Caches the process id for [`pid`], and registers a fork handler that updates the id in each
+/// forked child.
 pub(crate) fn watch_forks() -> std::io::Result<()> {
     extern "C" fn note() {
         PID.store(std::process::id(), SeqCst);
@@ -134,10 +142,12 @@ pub(crate) fn watch_forks() -> std::io::Result<()> {
     }
 }
 
-/// The process that has installed the handler, and the pipe to its thread.
+/// The id of the process that installed the SIGTERM handler. `HANDLER_PIPE` is the descriptor
+/// through which the handler wakes that process's SIGTERM thread.
 static HANDLER_OF: AtomicU32 = AtomicU32::new(0);
 static HANDLER_PIPE: AtomicI32 = AtomicI32::new(-1);
-/// The process that has got SIGTERM.
+/// The id of the process that has received SIGTERM, or 0. A forked child inherits the value, but
+/// has another id.
 static TERMINATING: AtomicU32 = AtomicU32::new(0);
 
 /// Whether SIGTERM has arrived, and the sessions are being ended.

@@ -1,5 +1,5 @@
-//! Sends an operator's call to the metadata leader, and repeats it while the leader replies
-//! `Again`.
+//! Sends an administrative call to the metadata leader, and retries the call while the leader
+//! replies `Again` (try again later).
 
 use super::exit::CliError;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
@@ -7,19 +7,21 @@ use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
-/// Timeout of a call for the status: longer than the election of a leader.
+/// Timeout of a request for the cluster's status. It is long enough to outlast a leader election.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(6);
-/// How long a call waits for a leader that can answer it.
+/// Default time for which an administrative call waits for a metadata leader that can answer.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause before a call is repeated.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Sends an operator's call until the reply isn't `Again`.
+/// Sends an administrative call to the metadata leader. Retries while the reply is `Again` (try
+/// again later), for at most [`TIMEOUT`].
 pub async fn admin(meta: &MetaClient, call: AdminCall) -> Result<AdminReply, CliError> {
     admin_within(meta, call, TIMEOUT).await
 }
 
-/// Like [`admin`], with another timeout.
+/// Sends an administrative call to the metadata leader. Retries while the reply is `Again` (try
+/// again later), for at most `timeout`.
 pub async fn admin_within(
     meta: &MetaClient,
     call: AdminCall,
@@ -38,7 +40,7 @@ pub async fn admin_within(
     }
 }
 
-/// The error for a reply of another kind than the call asked for.
+/// Returns the error for a server's reply whose type doesn't match the request.
 pub fn unexpected(reply: &impl std::fmt::Debug) -> CliError {
     CliError::new(format!("unexpected reply {reply:?}"))
 }

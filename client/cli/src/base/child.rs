@@ -1,4 +1,5 @@
-//! For commands that run another program: the signals to pass on to it, and its exit code.
+//! Helpers for commands that run a child process: they catch the signals to forward to the child,
+//! and compute the child's exit code.
 
 use super::exit::CliError;
 use nix::sys::signal::Signal;
@@ -9,7 +10,7 @@ use tokio::signal::unix::{self, SignalKind};
 pub struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    /// Catches these signals from now on.
+    /// Installs handlers for `signals`, which from now on no longer end or stop this process.
     pub fn catch(signals: &[Signal]) -> Result<Self, CliError> {
         let catch = |signal: &Signal| match unix::signal(SignalKind::from_raw(*signal as i32)) {
             Ok(stream) => Ok((*signal, stream)),

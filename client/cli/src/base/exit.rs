@@ -48,36 +48,38 @@ impl std::fmt::Display for CliError {
 }
 
 impl CliError {
-    /// A plain failure.
+    /// Creates the error for a general failure (exit code 1).
     pub fn new(message: impl Into<String>) -> Self {
         Self { message: message.into(), code: 1 }
     }
-    /// No cluster was found.
+    /// Creates the error for a cluster that can't be found or reached (exit code 3).
     pub fn no_cluster(message: impl Into<String>) -> Self {
         Self { message: message.into(), code: 3 }
     }
-    /// S3 failed.
+    /// Creates the error for a request that S3 refused or didn't answer (exit code 4).
     pub fn s3(message: impl Into<String>) -> Self {
         Self { message: message.into(), code: 4 }
     }
-    /// Refused, because data would be lost.
+    /// Creates the error for a command that stopped because it would lose data, or because its
+    /// deadline passed (exit code 5).
     pub fn unsafe_to_go_on(message: impl Into<String>) -> Self {
         Self { message: message.into(), code: 5 }
     }
-    /// Wrong arguments that clap can't check.
+    /// Creates the error for wrong arguments that clap can't detect itself (exit code 2).
     pub fn usage(message: impl Into<String>) -> Self {
         Self { message: message.into(), code: 2 }
     }
-    /// Standard output failed. A closed pipe, as after `head`, ends the command without an error.
+    /// Creates the error for a failed write to standard output. A closed pipe, as after `head`,
+    /// gets exit code 0, so the command ends silently.
     pub fn of_printing(e: &std::io::Error) -> Self {
         let code = u8::from(e.kind() != std::io::ErrorKind::BrokenPipe);
         Self { message: format!("cannot print: {e}"), code }
     }
-    /// The exit code.
+    /// Returns the code with which the program exits after this error.
     pub fn code(&self) -> u8 {
         self.code
     }
-    /// A failure with the exit code of a server process.
+    /// Creates an error with any exit code, for example the code of a child process that failed.
     pub fn with_code(message: impl Into<String>, code: u8) -> Self {
         Self { message: message.into(), code }
     }

@@ -11,7 +11,7 @@ use ebb_rpc::{Credential, Identity, MetaClient};
 use std::net::SocketAddr;
 use std::path::Path;
 
-/// Directory of the local cluster.
+/// Returns the file layout of the local cluster's directory: `--dir`, or else `~/.ebb`.
 pub fn layout(target: &Target) -> Result<Layout, CliError> {
     let dir = match &target.dir {
         Some(dir) => dir.clone(),
@@ -25,7 +25,7 @@ pub fn layout(target: &Target) -> Result<Layout, CliError> {
     Ok(Layout::new(dir))
 }
 
-/// The token of `--token-file`, else that of `EBB_TOKEN`.
+/// Reads the user's access token from `--token-file`, or else from the variable `EBB_TOKEN`.
 pub fn token(target: &Target) -> Result<Option<Credential>, CliError> {
     if let Some(file) = &target.token_file {
         return Credential::of_token_file(file).map(Some).map_err(CliError::no_cluster);
@@ -69,7 +69,7 @@ pub fn cluster(target: &Target) -> Result<(Vec<String>, Credential), CliError> {
     Ok((addresses, key.into()))
 }
 
-/// Like [`cluster`], for the cluster in a directory of this machine.
+/// Returns the metadata servers' addresses and the cluster key of the local cluster in `dir`.
 pub fn cluster_in(dir: &Path) -> Result<(Vec<String>, Credential), CliError> {
     let dir =
         std::path::absolute(dir).map_err(|e| CliError::usage(format!("{}: {e}", dir.display())))?;
@@ -102,7 +102,8 @@ fn file_error(e: ControllerError) -> CliError {
     permission_error(&e).unwrap_or_else(|| e.into())
 }
 
-/// An error with advice, if `e` says that this user may not read a file of the cluster.
+/// Returns an error with advice, if `e` says that this user may not read a file in the cluster's
+/// directory.
 fn permission_error(e: &ControllerError) -> Option<CliError> {
     match e {
         ControllerError::File { path, source, .. }
@@ -118,7 +119,7 @@ fn permission_error(e: &ControllerError) -> Option<CliError> {
     }
 }
 
-/// A client for an operator's calls.
+/// Returns a client of the metadata servers, for administrative calls.
 pub fn meta(target: &Target) -> Result<MetaClient, CliError> {
     let (addresses, key) = cluster(target)?;
     Ok(MetaClient::new(addresses, Identity::new(key, Role::Controller)))
@@ -141,7 +142,8 @@ pub fn gateway(layout: &Layout) -> Result<SocketAddr, CliError> {
     Ok(address)
 }
 
-/// The S3 key for the gateway: that of the token if there is one, else that of an operator.
+/// Returns the S3 credentials for the gateway. They are derived from the user's token if there is
+/// one, and else from the cluster key.
 pub fn s3_key(target: &Target, layout: &Layout) -> Result<S3Key, CliError> {
     let credential = match token(target)? {
         Some(token) => token,

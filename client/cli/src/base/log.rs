@@ -1,9 +1,9 @@
-//! Writes log lines to standard error. For a server that is mostly a file, and its size is limited:
-//! a file of [`BYTES_MAX`] becomes NAME.1, the old NAME.1 becomes NAME.2, and so on; the oldest is
-//! deleted.
+//! Writes log lines to standard error. A server's standard error is usually a file, which is
+//! rotated: at [`BYTES_MAX`] the file becomes NAME.1, the old NAME.1 becomes NAME.2, and so on; the
+//! oldest file is deleted.
 //!
-//! If a log can't be written, because its disk is full, its lines are dropped. The log names their
-//! number when it can be written again. No caller fails or waits because of that.
+//! If the log can't be written, because the disk is full, lines are dropped. The next successful
+//! write reports how many were dropped. No caller fails or waits because of a full disk.
 
 use nix::sys::stat::fstat;
 use nix::unistd::{dup2_stderr, dup2_stdout};
@@ -13,11 +13,11 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Size of a log file at which a new one begins.
+/// Maximum size of a log file in bytes. At this size the file is rotated.
 const BYTES_MAX: u64 = 16 << 20;
-/// Number of older files that are kept.
+/// Number of rotated log files (NAME.1, NAME.2, …) that are kept.
 const OLD_FILES: u32 = 3;
-/// The file's size is checked this many times while it fills up.
+/// Number of times that the log file's size is checked while the file grows from empty to full.
 const SIZE_CHECKS: u64 = 64;
 
 /// Parses `EBB_LOG`: whether lines are JSON objects (the word `json`), and the filters.
@@ -27,7 +27,7 @@ pub fn parse_setting(setting: &str) -> (bool, String) {
     (words().any(|word| word == "json"), filters.join(","))
 }
 
-/// Gives a full file the name NAME.1, and each older one the next number.
+/// Rotates a log file: renames it to NAME.1, after renaming each older NAME.n to NAME.n+1.
 pub fn rotate(path: &Path) -> io::Result<()> {
     let old = |n: u32| {
         let mut name = OsString::from(path);
@@ -40,25 +40,27 @@ pub fn rotate(path: &Path) -> io::Result<()> {
     std::fs::rename(path, old(1))
 }
 
-/// Standard error as a log.
+/// A log writer that writes to standard error, and rotates the file behind it when that is full.
 #[derive(Debug)]
 pub struct Log {
-    /// `None`: standard error is not a file, but a terminal or the journal.
+    /// The path of the log file. `None` if no file is to be rotated, as when standard error is a
+    /// terminal or the systemd journal.
     path: Option<PathBuf>,
     bytes_max: u64,
     /// Bytes written since the last check of the file's size.
     written: u64,
-    /// Lines that could not be written.
+    /// Number of lines that were dropped since the last successful write.
     lost: u64,
 }
 
 impl Log {
-    /// The log of a server or a mount.
+    /// Creates the log writer of a server or a mount, which rotates its file.
     pub fn of_server() -> Self {
         Self::with_limit(BYTES_MAX)
     }
 
-    /// The log of a command. Its user chooses where standard error goes, so no file is renamed.
+    /// Creates the log writer of a short-lived command. It never rotates a file, because the user
+    /// chose where standard error goes.
     pub fn of_command() -> Self {
         Self { path: None, ..Self::of_server() }
     }
@@ -70,12 +72,13 @@ impl Log {
 
     fn with_limit(bytes_max: u64) -> Self {
         let path = std::fs::read_link("/proc/self/fd/2").ok().filter(|p| p.is_file());
-        // `written` begins at the limit, because an earlier process may have left a long file.
+        // Starting `written` at the limit makes the first write check the file's size: an earlier
+        // process may have left a long file.
         Self { path, bytes_max, written: bytes_max, lost: 0 }
     }
 
-    /// Points standard error at a new file if the log is full, or if another process has rotated
-    /// it.
+    /// Reopens standard error on a new log file if the current file is full, or if another process
+    /// has rotated the file.
     fn rotate_if_full(&mut self) -> io::Result<()> {
         let Some(path) = &self.path else { return Ok(()) };
         let stderr = fstat(io::stderr())?;
@@ -111,7 +114,8 @@ impl Log {
 }
 
 impl Write for Log {
-    /// `line` must be a whole line. Never fails: a line that can't be written is counted in `lost`.
+    /// Writes `line`, which must be a whole line. Never fails: a line that can't be written is
+    /// dropped, and counted in `lost`.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.written += line.len() as u64;
         if self.written >= self.bytes_max / SIZE_CHECKS {

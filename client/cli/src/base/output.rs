@@ -11,7 +11,7 @@ pub fn json(value: &impl Serialize) -> Result<(), CliError> {
     line(&text)
 }
 
-/// Prints a line. A terminal gets it in [`harmless`] form.
+/// Prints a line to standard output. On a terminal, control characters are replaced by `?`.
 pub fn line(text: &str) -> Result<(), CliError> {
     use std::io::{IsTerminal, Write};
     let mut out = std::io::stdout().lock();
@@ -27,7 +27,7 @@ pub fn harmless(text: &str) -> String {
     text.replace(|c: char| c.is_control() && c != '\n' && c != '\t', "?")
 }
 
-/// "1.5 GiB"
+/// Formats a number of bytes for people, such as "1.5 GiB".
 pub fn bytes(n: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if n < 1024 {
@@ -42,7 +42,7 @@ pub fn bytes(n: u64) -> String {
     format!("{value:.1} {}", UNITS[unit])
 }
 
-/// "350 ms", "12 s", "3 min"
+/// Formats a duration in milliseconds for people, such as "350 ms", "12 s" or "3 min".
 pub fn age(ms: u64) -> String {
     match ms {
         0..1000 => format!("{ms} ms"),
@@ -53,7 +53,8 @@ pub fn age(ms: u64) -> String {
     }
 }
 
-/// A progress bar over bytes; hidden with `--json`, or if stderr is not a terminal.
+/// Creates a progress bar that counts bytes. The bar is hidden if `quiet` is set, or if standard
+/// error is not a terminal.
 pub fn bar(total: u64, quiet: bool) -> ProgressBar {
     if quiet {
         return ProgressBar::hidden();
@@ -64,7 +65,8 @@ pub fn bar(total: u64, quiet: bool) -> ProgressBar {
     ProgressBar::new(total).with_style(style)
 }
 
-/// A progress bar over a number of things; hidden like [`bar`].
+/// Creates a progress bar that counts items. The bar is hidden if `quiet` is set, or if standard
+/// error is not a terminal.
 pub fn counter(message: &str, quiet: bool) -> ProgressBar {
     if quiet {
         return ProgressBar::hidden();
@@ -75,7 +77,7 @@ pub fn counter(message: &str, quiet: bool) -> ProgressBar {
     ProgressBar::new(0).with_style(style).with_message(message.to_owned())
 }
 
-/// A spinner with a message.
+/// Creates a progress spinner that shows `message`, or a hidden spinner if `quiet` is set.
 pub fn spinner(message: &str, quiet: bool) -> ProgressBar {
     if quiet {
         return ProgressBar::hidden();

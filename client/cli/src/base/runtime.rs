@@ -1,4 +1,5 @@
-//! The async runtime of both programs, so that benchmarks measure the client as mounts run it.
+//! The async runtime of `ebb` and `ebb-bench`. Both use the same settings, so that benchmarks
+//! measure the client as it runs in a mount.
 
 use super::exit::CliError;
 
@@ -17,9 +18,10 @@ pub fn block_on(command: impl Future<Output = Result<(), CliError>>) -> Result<(
         })
 }
 
-/// Threads of the runtime: one for two cores, eight at most. These processes mostly pass on small
-/// messages. Moving a message to another thread costs more than the second thread gains, and the
-/// kernel, the FUSE threads and other processes need cores, too.
+/// Returns the number of the runtime's worker threads: one for every two CPU cores, eight at most.
+///
+/// `ebb` mostly forwards small messages. Moving a message to another thread costs more than the
+/// extra thread gains, and the kernel, the FUSE threads and other processes need cores, too.
 fn worker_threads() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     (cores / 2).clamp(1, 8)

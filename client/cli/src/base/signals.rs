@@ -1,5 +1,5 @@
-//! Ends a command's sessions when a signal ends the command. Otherwise other clients would wait
-//! for its directories and locks until the sessions expire.
+//! Closes a command's sessions with the cluster when a signal ends the command. Otherwise other
+//! clients would wait for the command's directory delegations and locks until the sessions expire.
 
 use super::exit::CliError;
 use futures::stream::{self, StreamExt};
@@ -8,8 +8,9 @@ use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Mutex;
 
-/// Runs a command. At SIGINT, SIGTERM or SIGHUP it closes all sessions, and then the process dies
-/// of that signal, so that a shell's loop ends, too. A second signal doesn't wait for the servers.
+/// Runs `command`, and closes all sessions with the cluster at SIGINT, SIGTERM or SIGHUP. The
+/// process then dies of that signal, so that a shell's loop ends, too. A second signal ends the
+/// process without waiting for the servers' replies.
 pub async fn ending_sessions(
     command: impl Future<Output = Result<(), CliError>>,
 ) -> Result<(), CliError> {
@@ -25,7 +26,8 @@ pub async fn ending_sessions(
     let mut caught = stream::select_all(caught);
     let exit_lock = Arc::new(Mutex::new(()));
     let task_exit_lock = Arc::clone(&exit_lock);
-    // A task of its own, because the command's thread may be blocked on a full pipe.
+    // Signals are handled in a separate task, because the command's thread may be blocked on a full
+    // pipe.
     tokio::spawn(async move {
         let Some(number) = caught.next().await else { return };
         let _exiting = task_exit_lock.lock().await;
@@ -50,7 +52,7 @@ fn is_ignored(number: i32) -> bool {
     mask.is_some_and(|mask| mask >> (number - 1) & 1 == 1)
 }
 
-/// Resolves at SIGTERM or SIGINT.
+/// Returns a future that completes when the process receives SIGTERM or SIGINT.
 pub fn stop() -> Result<impl Future<Output = ()> + Send + 'static, CliError> {
     let failed = |e: std::io::Error| CliError::new(format!("cannot wait for signals: {e}"));
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;

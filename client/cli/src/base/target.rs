@@ -5,7 +5,8 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-/// The version of the program and of the wire. Programs with the same wire version work together.
+/// Returns the text of `--version`: the program's version, and the version of the wire protocol.
+/// Programs with the same wire protocol version work together.
 pub fn version() -> &'static str {
     static TEXT: LazyLock<String> = LazyLock::new(|| {
         let wire = ebb_dataplane_protocol::header::WIRE_VERSION;
@@ -42,7 +43,7 @@ pub fn maybe_empty() -> impl TypedValueParser<Value = PathBuf> {
 }
 
 impl Target {
-    /// Ignores empty values (`EBB_DIR=`).
+    /// Returns the options with each empty value (`EBB_DIR=`) treated as unset.
     pub fn completed(mut self) -> Self {
         self.dir = self.dir.filter(|dir| !dir.as_os_str().is_empty());
         self.key_file = self.key_file.filter(|file| !file.as_os_str().is_empty());

@@ -7,7 +7,8 @@ use ebb_controller::layout::{ClusterConfig, Layout};
 use ebb_controller::process;
 use ebb_controller::voters::process_name;
 
-/// The value of `--sse` that leaves encryption to the bucket again.
+/// The value of `--sse` that clears the cluster's encryption setting, so that the bucket's default
+/// encryption applies.
 const SSE_NONE: &str = "none";
 
 /// The last line of `ebb up --help`. It names the options that are hidden, so that the help fits on

@@ -23,7 +23,8 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 const POLL: Duration = Duration::from_millis(100);
-/// Timeout of one shutdown call. A call works for about a second, then reports its progress.
+/// Timeout of one shutdown call to the metadata leader. The leader flushes for about a second, and
+/// then replies with its progress.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The shortest timeout of a shutdown call, however short `--timeout` is: the call must be able to
 /// report progress.
@@ -31,7 +32,7 @@ const SHUTDOWN_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// Timeout for the controller to stop all machines and servers.
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// `ebb down`
+/// The command-line arguments of `ebb down`.
 #[derive(Args, Debug)]
 pub(crate) struct Down {
     /// Stop at once, and keep dirty data in DIR for the next `ebb up`
@@ -48,8 +49,9 @@ pub(crate) struct Down {
     pub timeout: u64,
 }
 
-/// `ebb down`. If the cluster runs another program than this one, that program does the work,
-/// because the two may have different wire versions.
+/// Runs the command `ebb down`. If the cluster was started by another `ebb` executable, this
+/// process execs that executable, because the two may speak different versions of the wire
+/// protocol.
 pub(crate) async fn down_command(cli: &Target, args: &Down) -> Result<(), CliError> {
     let local = local_layout(cli);
     let Some(program) = local.as_ref().and_then(program::of_cluster) else {
@@ -59,7 +61,7 @@ pub(crate) async fn down_command(cli: &Target, args: &Down) -> Result<(), CliErr
     Err(CliError::new(format!("cannot run the cluster's program, {}: {error}", program.display())))
 }
 
-/// Flushes everything, then stops.
+/// Stops the cluster. Unless `--keep` or `--abandon` is given, first flushes all dirty data to S3.
 pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
     if cli.cluster.is_some() {
         return down_remote(cli, args).await;
@@ -139,7 +141,8 @@ pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
     })
 }
 
-/// Like [`down`], for a cluster whose servers are not started by a controller here.
+/// Flushes and shuts down a cluster that is named by `--cluster`. No local controller manages its
+/// servers, so the operator must stop them afterwards.
 async fn down_remote(cli: &Target, args: &Down) -> Result<(), CliError> {
     if args.keep {
         return Err(CliError::usage(
@@ -155,16 +158,16 @@ async fn down_remote(cli: &Target, args: &Down) -> Result<(), CliError> {
     output::line(&format!("{state}; now stop the servers on their machines"))
 }
 
-/// Stops all writers, and flushes. If the flush fails or is interrupted, the writers go on. If it
-/// succeeds, this creates `down_file`, which tells a local controller to stop the servers, and then
-/// makes the shutdown final (R102).
+/// Blocks all writes to the cluster, and flushes dirty data to S3. If the flush fails or is
+/// interrupted, writes are allowed again. If the flush succeeds, creates `down_file`, which tells a
+/// local controller to stop the servers, and then makes the shutdown final (R102).
 async fn shut_down(cli: &Target, args: &Down, down_file: Option<&Path>) -> Result<(), CliError> {
     end_or_refuse_jobs(cli, args).await?;
     let meta = find::meta(cli)?;
     if !args.abandon {
         crate::files::flush::retry_refused(&meta).await?;
     }
-    // A closed terminal doesn't end the shutdown halfway.
+    // Catch SIGHUP, so that closing the terminal doesn't end the shutdown halfway.
     let _hangup = signal(SignalKind::hangup());
     let first_signal = ebb_cli::signals::stop()?;
     let interrupted = Arc::new(AtomicBool::new(false));
@@ -181,7 +184,7 @@ async fn shut_down(cli: &Target, args: &Down, down_file: Option<&Path>) -> Resul
     let spinner = output::spinner("flushing to S3", cli.json);
     let flushed = flush_all(&meta, args, &interrupted, |m| spinner.set_message(m)).await;
     spinner.finish_and_clear();
-    // The file is empty, so that it can be created on a full disk.
+    // `down_file` has no content, so that it can be created even on a full disk.
     let create = |file: &Path| {
         std::fs::write(file, "").map_err(|e| CliError::new(format!("{}: {e}", file.display())))
     };
@@ -198,7 +201,8 @@ async fn shut_down(cli: &Target, args: &Down, down_file: Option<&Path>) -> Resul
     Ok(())
 }
 
-/// The S3 errors of metadata servers and data nodes, for the message of a failure.
+/// Returns the last S3 errors of the metadata leader and the data nodes, one on each line, to be
+/// included in an error message.
 async fn s3_errors(meta: &MetaClient) -> String {
     let Ok(status) = status(meta).await else { return String::new() };
     let nodes = status.nodes.into_iter().filter_map(|n| n.s3_error);
@@ -217,8 +221,8 @@ async fn flush_all(
     progress: impl Fn(String),
 ) -> Result<(), CliError> {
     let timeout = Duration::from_secs(args.timeout);
-    // The first error of a series is reported: the last call has little time, so its error says
-    // less.
+    // If several calls in a row fail, the first error is reported: the last call has only a short
+    // timeout, so its error is less informative.
     let (mut fewest_remaining, mut first_error) = (u64::MAX, None);
     let mut last_progress = Instant::now();
     loop {
@@ -231,7 +235,8 @@ async fn flush_all(
                 report
             }
             Ok(other) => return Err(CliError::new(format!("unexpected reply {other:?}"))),
-            // A new leader will be elected soon.
+            // The call may have failed during a leader election, so retry until `--timeout` has
+            // passed without progress.
             Err(e) if last_progress.elapsed() < timeout => {
                 tracing::debug!(error = %e, "the shutdown call failed, trying again");
                 first_error.get_or_insert(e);
@@ -248,8 +253,8 @@ async fn flush_all(
                 )));
             }
         };
-        // An interrupt takes effect only between two calls: a running call could release the bucket
-        // after the writers have resumed.
+        // Ctrl-C takes effect only between two shutdown calls. A call that is still running could
+        // give up the cluster's ownership of the bucket after writes have resumed.
         if interrupted.load(Ordering::Relaxed) {
             return Err(CliError::unsafe_to_go_on("interrupted; the cluster still runs"));
         }
@@ -278,7 +283,8 @@ async fn flush_all(
     }
 }
 
-/// Before a shutdown: refuses if there are jobs, or ends them with `--end-jobs`.
+/// Fails if the cluster has running jobs, whose files a shutdown would lose. With `--end-jobs`,
+/// ends these jobs instead.
 async fn end_or_refuse_jobs(cli: &Target, args: &Down) -> Result<(), CliError> {
     // If the cluster doesn't reply now, go on: the shutdown call waits longer, and checks for jobs
     // again.

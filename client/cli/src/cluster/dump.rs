@@ -18,12 +18,13 @@ use std::io::{BufRead, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How often a dump tries to start in all metadata shards with no rename between shards meanwhile.
+/// Maximum number of attempts to start the dump on all metadata shards without a cross-shard rename
+/// in between.
 const SNAPSHOT_TRIES_MAX: usize = 20;
-/// Timeout of one call.
+/// Timeout of one dump or load call to a metadata leader.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// `ebb meta dump`
+/// The command-line arguments of `ebb meta dump`.
 #[derive(Args, Debug)]
 pub(crate) struct MetaDump {
     /// A new file, or `-` for standard output
@@ -33,7 +34,7 @@ pub(crate) struct MetaDump {
     pub force: bool,
 }
 
-/// `ebb meta load`
+/// The command-line arguments of `ebb meta load`.
 #[derive(Args, Debug)]
 pub(crate) struct MetaLoad {
     /// A file from `ebb meta dump`
@@ -62,7 +63,8 @@ impl<W: Write> LineWriter<W> {
     }
 }
 
-/// Where a dump goes. A file gets its name only when it is complete.
+/// The output of a dump. A file is written under a temporary name, and renamed when the dump is
+/// complete.
 enum Destination {
     Stdout,
     File { temporary: PathBuf, path: PathBuf },
@@ -105,7 +107,7 @@ impl Destination {
     }
 }
 
-/// `ebb meta dump`
+/// Runs the command `ebb meta dump`.
 pub(crate) async fn dump(cli: &Target, to: &MetaDump) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     let (target, out) = Destination::open(to)?;
@@ -145,7 +147,7 @@ async fn write(
     let mut lines = LineWriter { out: BufWriter::with_capacity(1 << 20, out), crc: 0 };
     let mut end = End { end: 0, unstored: 0, crc32c: 0 };
     let first = first_pages(meta).await?;
-    // Each metadata shard has its own root.
+    // Each metadata shard counts its own copy of the root directory, but the dump has only one.
     let inodes = first.iter().map(|page| page.inodes).sum::<u64>() + 1 - first.len() as u64;
     bar.set_length(inodes);
     for (shard, mut page) in (0..).zip(first) {
@@ -183,7 +185,8 @@ async fn dump_page(
     }
 }
 
-/// The first page of each metadata shard, all taken while no file was renamed between shards.
+/// Starts a dump on each metadata shard, and returns each shard's first page of records. Retries
+/// until no file was renamed between shards meanwhile, so that the shards' snapshots agree.
 async fn first_pages(meta: &MetaClient) -> Result<Vec<DumpPage>, CliError> {
     for _ in 0..SNAPSHOT_TRIES_MAX {
         let before = shards(meta).await?;
@@ -196,7 +199,7 @@ async fn first_pages(meta: &MetaClient) -> Result<Vec<DumpPage>, CliError> {
     Err(CliError::new("the dump needs a moment without renames between metadata shards: try again"))
 }
 
-/// A dump that is being read.
+/// Reads the records of a dump file one by one, and verifies the file's checksum.
 struct DumpReader {
     from: BufReader<File>,
     path: PathBuf,
@@ -262,7 +265,8 @@ impl DumpReader {
     }
 }
 
-/// The number of records in a dump, and of the files that a load reverts or loses.
+/// Counts of a dump's records: all of them, the files that a load reverts to their last S3 object,
+/// and the files that a load loses because they have no S3 object.
 #[derive(Default)]
 struct RecordCounts {
     records: u64,
@@ -285,7 +289,7 @@ fn verify(path: &Path) -> Result<RecordCounts, CliError> {
     Ok(counts)
 }
 
-/// `ebb meta load`
+/// Runs the command `ebb meta load`.
 pub(crate) async fn load(cli: &Target, from: &MetaLoad) -> Result<(), CliError> {
     let spinner = output::spinner(&format!("reading {}", from.file.display()), cli.json);
     let path = from.file.clone();
@@ -302,7 +306,7 @@ pub(crate) async fn load(cli: &Target, from: &MetaLoad) -> Result<(), CliError> 
         )));
     }
     let meta = find::meta(cli)?;
-    // Each metadata shard takes only its own records.
+    // Every record is sent to all metadata shards; each shard keeps only the records that it owns.
     let count = shards(&meta).await?.0;
     let step = async |step: LoadStep, records: Vec<Record>| {
         let load = AdminCall::Load(step, records);

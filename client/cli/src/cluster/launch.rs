@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// How long a metadata server that starts waits for S3. After that, `ebb up` reports the error.
+/// Seconds for which a starting metadata server waits for S3 to answer. After that, `ebb up`
+/// reports the error.
 const S3_START_TIMEOUT_S: u64 = 15;
 
 /// Configuration of `ebb serve s3`.
@@ -29,11 +30,11 @@ pub(crate) struct S3Config {
     pub server: ebb_local_s3::ServerConfig,
 }
 
-/// Starts servers as processes of the running program, even if its file was moved or replaced
-/// since.
+/// Starts the servers of a local cluster as new processes of the running `ebb` executable, even if
+/// the executable's file has been moved or replaced.
 pub(crate) struct LocalLaunch;
 
-/// The bucket, as it is in the servers' configuration.
+/// Builds the bucket's section of a server's configuration from the cluster's configuration.
 pub(crate) fn bucket(config: &ClusterConfig) -> Result<ebb_bucket::BucketConfig, String> {
     let defaults = ebb_bucket::BucketConfig::from_url(&config.bucket)
         .ok_or_else(|| format!("{:?} is not s3://BUCKET[/PREFIX]", config.bucket))?;
@@ -126,8 +127,9 @@ fn gateway_config(
     .map_err(|e| e.to_string())
 }
 
-/// How long after a lost reply the embedded S3 server may still carry the request out. If the
-/// server is stopped for longer (SIGSTOP, a stalled disk), this assumption may fail.
+/// Milliseconds after a lost reply during which the embedded S3 server is assumed to still carry
+/// out the request. The assumption fails if that server is paused for longer (SIGSTOP, a stalled
+/// disk).
 const EMBEDDED_REQUEST_VALID_MS: u64 = 15_000;
 
 fn meta_config(
@@ -166,8 +168,8 @@ fn meta_config(
     meta.timings.flush_after_ms = config.tuning.flush_after_ms;
     meta.timings.flush_after_max_ms = config.tuning.flush_after_max_ms;
     if config.embedded_s3 {
-        // Nothing between the cluster and its embedded server delays requests. So the server
-        // carries out a request soon after its connection broke, or never.
+        // No proxy or network delays requests to the embedded S3 server, so that server carries out
+        // a request soon after its connection broke, or never. A short limit is therefore enough.
         meta.timings.request_valid_ms = EMBEDDED_REQUEST_VALID_MS;
     }
     toml::to_string(&meta).map_err(|e| e.to_string())
@@ -205,8 +207,8 @@ fn data_config(
         scrub_rest_s: ebb_dataplane::config::SCRUB_REST_S,
         encrypt: true,
         name: Some(name.to_owned()),
-        // The node needs no time to hand its groups over: the controller stops it only after its
-        // drain, or together with all other nodes.
+        // A stopping data node needs no time to pass its placement groups to other nodes: the
+        // controller stops a node only after draining it, or together with all other nodes.
         hand_over_s: 0,
         metrics: metrics(config),
         ready_file: Some(ready),

@@ -14,12 +14,13 @@ pub(crate) fn local_layout(cli: &Target) -> Option<Layout> {
     find::layout(cli).ok().filter(|_| cli.cluster.is_none())
 }
 
-/// A warning if the controller of this machine's cluster doesn't run.
+/// Returns a warning if the command is for the local cluster, and that cluster's controller process
+/// is not running.
 pub(crate) fn dead_controller_warning(cli: &Target) -> Option<String> {
     dead_controller_warning_in(&local_layout(cli)?)
 }
 
-/// Like [`dead_controller_warning`], for the cluster in a directory.
+/// Returns a warning if the controller process of the cluster in `layout` is not running.
 pub(crate) fn dead_controller_warning_in(layout: &Layout) -> Option<String> {
     process::running_pid(layout, "controller").is_none().then(|| {
         let dir = layout.dir().display();
@@ -30,7 +31,7 @@ pub(crate) fn dead_controller_warning_in(layout: &Layout) -> Option<String> {
     })
 }
 
-/// Checks that this machine's disk and memory suffice for so many data nodes.
+/// Checks that this machine has enough disk space and memory for `nodes` data nodes.
 pub(crate) fn check_capacity(
     layout: &Layout,
     config: &ClusterConfig,
@@ -54,7 +55,8 @@ pub(crate) fn check_capacity(
     }))
 }
 
-/// Like [`check_capacity`], if the cluster is the one on this machine. Else any number passes.
+/// Checks that this machine has enough disk space and memory for `nodes` data nodes. Always
+/// succeeds if the cluster is not local (`local` is `None`).
 pub(crate) fn check_capacity_if_local(local: Option<&Layout>, nodes: u32) -> Result<(), CliError> {
     let local = local.and_then(|layout| Some((layout, layout.load().ok()?)));
     local.map_or(Ok(()), |(layout, config)| check_capacity(layout, &config, nodes))

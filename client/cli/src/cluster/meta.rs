@@ -1,9 +1,9 @@
-//! `ebb meta`: the voters of the metadata plane.
+//! `ebb meta`: lists, adds and removes metadata servers, which are the voters of a Raft group.
 //!
-//! The Raft log says which servers are voters. In a local cluster, the file of voters says which
-//! processes the controller runs. So a new server is first started, and then added to the group,
-//! where it catches up before it votes. An old server is first removed from the group, and then
-//! stopped.
+//! The Raft log says which servers are voters. In a local cluster, the voters file in the cluster's
+//! directory says which processes the controller runs. So a new server is first started, and then
+//! added to the Raft group, where it catches up before it votes. An old server is first removed
+//! from the Raft group, and then stopped.
 
 use super::dump;
 use super::ports::free_ports;
@@ -23,14 +23,16 @@ use std::fmt;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(100);
-/// Timeout of a call. A new voter catches up during it.
+/// Timeout of one call to the metadata leader. A call that adds a voter also waits while the voter
+/// catches up with the Raft log.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the start of a new server.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for a new voter to catch up, however large the state is.
+/// Total timeout for a new Raft voter to catch up with the leader. It must suffice for the largest
+/// namespace.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// `ebb meta`
+/// The command-line arguments of `ebb meta`.
 #[derive(Args, Debug)]
 pub(crate) struct Meta {
     /// What to do
@@ -62,7 +64,7 @@ pub(crate) enum MetaCommand {
     Load(dump::MetaLoad),
 }
 
-/// `ebb meta add`
+/// The command-line arguments of `ebb meta add`.
 #[derive(Args, Debug)]
 pub(crate) struct MetaAdd {
     /// Address of a server that runs elsewhere (`ebb serve meta` with `join = true`)
@@ -73,14 +75,14 @@ pub(crate) struct MetaAdd {
     pub id: Option<u64>,
 }
 
-/// A voter.
+/// The argument of `ebb meta remove` and `ebb meta replace`: which metadata server is meant.
 #[derive(Args, Debug)]
 pub(crate) struct MetaId {
     /// The voter's number in `ebb meta list`
     pub voter: u64,
 }
 
-/// `ebb meta`
+/// Runs the command `ebb meta`.
 pub(crate) async fn meta(cli: &Target, args: &Meta) -> Result<(), CliError> {
     match &args.subcommand {
         MetaCommand::List => list(cli).await,
@@ -127,10 +129,10 @@ pub(crate) async fn shards(meta: &MetaClient) -> Result<(u8, u64), CliError> {
     }
 }
 
-/// Several metadata shards, for `ebb status`.
+/// The summary that `ebb status` shows for a cluster with more than one metadata shard.
 #[derive(Debug, Serialize)]
 pub(crate) struct Shards {
-    /// The voter that leads each metadata shard.
+    /// The id of each metadata shard's Raft leader, indexed by shard. `None`: no leader is known.
     leaders: Vec<Option<u64>>,
     /// Renames between metadata shards so far.
     renames: u64,
@@ -145,8 +147,8 @@ impl fmt::Display for Shards {
     }
 }
 
-/// The leader of each metadata shard, if there are several shards. A shard that doesn't answer
-/// within `timeout` has no leader.
+/// Asks each metadata shard for its leader. Returns `None` if the cluster has only one shard. A
+/// shard that doesn't answer within `timeout` is reported as having no leader.
 pub(crate) async fn several_shards(
     meta: &MetaClient,
     timeout: Duration,
@@ -164,7 +166,8 @@ pub(crate) async fn several_shards(
     Ok(Some(Shards { leaders, renames }))
 }
 
-/// Sends an operator's call, and repeats it while the reply is `Again`.
+/// Sends an administrative call to the leader of metadata shard 0. Retries while the reply is
+/// `Again` (try again later), for at most `timeout`.
 pub(crate) async fn call(
     meta: &MetaClient,
     call: AdminCall,
@@ -173,7 +176,8 @@ pub(crate) async fn call(
     call_shard(meta, 0, call, timeout).await
 }
 
-/// Like [`call`], to one metadata shard.
+/// Sends an administrative call to the leader of one metadata shard. Retries while the reply is
+/// `Again` (try again later), for at most `timeout`.
 pub(crate) async fn call_shard(
     meta: &MetaClient,
     shard: u8,
@@ -194,7 +198,7 @@ pub(crate) async fn call_shard(
     }
 }
 
-/// The voters, as the leader reports them. With several metadata shards, the voters of shard 0.
+/// Returns the Raft voters of metadata shard 0, as that shard's leader reports them.
 pub(crate) async fn voters(meta: &MetaClient) -> Result<Vec<VoterStatus>, CliError> {
     voters_of(meta, 0).await
 }
@@ -230,12 +234,12 @@ async fn shard_voters(meta: &MetaClient) -> Result<Vec<ShardVoter>, CliError> {
 struct Server {
     id: u64,
     address: String,
-    /// The shards that it leads.
+    /// The metadata shards of which this server is the Raft leader.
     leads: Vec<u8>,
-    /// The shards in which it votes.
+    /// The metadata shards in which this server is a Raft voter.
     votes: Vec<u8>,
-    /// The longest time since a leader of one of its shards last heard from the server. `None`: one
-    /// of these leaders has never heard from it.
+    /// Milliseconds since a Raft leader last heard from this server: the maximum over the server's
+    /// metadata shards. `None`: the leader of one of these shards has never heard from the server.
     heard_ms: Option<u64>,
 }
 
@@ -255,7 +259,7 @@ impl fmt::Display for Server {
     }
 }
 
-/// All metadata servers, by number.
+/// Groups the voters of all metadata shards by server. The map's key is the server's id.
 fn servers(shard_voters: &[ShardVoter]) -> BTreeMap<u64, Server> {
     let mut servers: BTreeMap<u64, Server> = BTreeMap::new();
     for ShardVoter { shard, voter } in shard_voters {
@@ -273,7 +277,7 @@ fn servers(shard_voters: &[ShardVoter]) -> BTreeMap<u64, Server> {
     servers
 }
 
-/// A voter, as a line of text.
+/// Formats a Raft voter as a line of `ebb meta list`: id, role, address and replication lag.
 pub(crate) fn describe(v: &VoterStatus) -> String {
     let role = match v.role {
         VoterRole::Leader => "leader",
@@ -307,7 +311,8 @@ async fn add(meta: &MetaClient, id: u64, address: &str) -> Result<(), CliError> 
     call(meta, add, CATCH_UP_TIMEOUT).await.map(drop)
 }
 
-/// Reads the file of a local cluster's voters. Without a file there is one voter.
+/// Reads the voters file, which lists a local cluster's metadata servers. If the file is missing,
+/// the cluster has a single metadata server.
 fn load_voters(layout: &Layout) -> Result<Voters, CliError> {
     if let Some(voters) = Voters::load(layout)? {
         return Ok(voters);
@@ -320,7 +325,8 @@ fn load_voters(layout: &Layout) -> Result<Voters, CliError> {
     }
 }
 
-/// Starts a server and makes it a voter.
+/// Has the local controller start a new metadata server, and adds that server as a Raft voter.
+/// Returns the server's id.
 async fn add_local(cli: &Target) -> Result<u64, CliError> {
     if cli.cluster.is_some() {
         return Err(CliError::usage(
@@ -346,7 +352,8 @@ async fn add_local(cli: &Target) -> Result<u64, CliError> {
     let added = added.await;
     spinner.finish_and_clear();
     if let Err(e) = added {
-        // If the server has become a voter in spite of the error, `ebb meta remove` removes it.
+        // The server may have become a Raft voter in spite of the error. In that case leave it
+        // running; the operator can remove it with `ebb meta remove`.
         let is_voter =
             shard_voters(&meta).await.is_ok_and(|all| all.iter().any(|s| s.voter.id == new.id));
         if !is_voter {
@@ -376,7 +383,8 @@ async fn wait_until_ready(layout: &Layout, id: u64) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Removes a server from the file of voters, so that the controller stops it.
+/// Removes a metadata server from the local cluster's voters file, so that the controller stops the
+/// server's process.
 fn remove_from_file(layout: &Layout, id: u64) -> Result<(), CliError> {
     let Some(mut all) = Voters::load(layout)? else { return Ok(()) };
     all.voters.retain(|v| v.id != id);

@@ -14,10 +14,10 @@ use std::time::Duration;
 
 /// Timeout of a call that may wait for running uploads to S3.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// Pause between two polls of a node that drains.
+/// Pause between two status requests while `ebb node drain --wait` waits for the node to leave.
 const POLL: Duration = Duration::from_millis(100);
 
-/// `ebb node`
+/// The command-line arguments of `ebb node`.
 #[derive(Args, Debug)]
 pub(crate) struct Node {
     /// What to do
@@ -42,7 +42,7 @@ pub(crate) enum NodeCommand {
     Abandon(NodeAbandon),
 }
 
-/// `ebb node abandon`
+/// The command-line arguments of `ebb node abandon`.
 #[derive(Args, Debug)]
 pub(crate) struct NodeAbandon {
     /// The node's number in `ebb node list`; the node must be cut off
@@ -52,7 +52,7 @@ pub(crate) struct NodeAbandon {
     pub yes: bool,
 }
 
-/// A node in the JSON output.
+/// One data node in the output of `ebb node list`.
 #[derive(Serialize)]
 struct NodeRow {
     node: u32,
@@ -62,13 +62,15 @@ struct NodeRow {
     groups: usize,
     dirty_bytes: u64,
     heartbeat_age_ms: Option<u64>,
-    /// `None`: the node has a lease, or may have one.
+    /// Milliseconds for which the node has been cut off from the metadata leader. `None`: the node
+    /// still has a lease from the leader, or may have one.
     cut_off_ms: Option<u64>,
-    /// If the node is cut off: groups of which it may have the only copy of some data.
+    /// Number of placement groups that wait for this node to return, because it is cut off and may
+    /// have the only copy of some of their data.
     waiting_groups: usize,
 }
 
-/// `ebb node`
+/// Runs the command `ebb node`.
 pub(crate) async fn node(cli: &Target, args: &Node) -> Result<(), CliError> {
     match &args.subcommand {
         NodeCommand::List => list(cli).await,

@@ -4,15 +4,16 @@ use ebb_cli::exit::CliError;
 use ebb_controller::ClusterConfig;
 use std::net::SocketAddr;
 
-/// The range in which free ports are searched. It is below the ports that systems assign to
-/// outgoing connections and to port 0 (Linux: from 32768, IANA: from 49152). Another program could
-/// be assigned such a port before the server listens, or while the cluster is down.
+/// The range in which free ports for servers are searched. It is below the ephemeral ports (Linux:
+/// from 32768, IANA: from 49152), because the kernel could give an ephemeral port to another
+/// program before the server listens, or while the cluster is down.
 const SERVER_PORTS: std::ops::Range<u16> = 20_000..32_000;
 
-/// How many ports are tried for each port that is needed.
+/// Maximum number of ports that are probed for each free port that is needed.
 const PORT_TRIES: usize = 1_000;
 
-/// Ports on which no process listens. Voters must know each other's ports before they start.
+/// Finds `n` ports on `host` on which no process listens. Ports are chosen in advance, because
+/// metadata servers must know each other's ports before they start.
 pub(crate) fn free_ports(host: &str, n: usize) -> Result<Vec<u16>, CliError> {
     let failed = |e: std::io::Error| CliError::usage(format!("--address {host}: {e}"));
     let mut random = [0; 2];
@@ -35,8 +36,9 @@ pub(crate) fn free_ports(host: &str, n: usize) -> Result<Vec<u16>, CliError> {
     listeners.iter().map(|l| Ok(l.local_addr().map_err(failed)?.port())).collect()
 }
 
-/// Makes sure that a controller that starts now has a port for metrics. A port in the settings must
-/// be free. Without one, the port of the last start is kept, unless another program has taken it.
+/// Chooses the port on which the controller will serve metrics. If the settings name a port, fails
+/// unless that port is free. Otherwise keeps the port of the last start, or finds a new port if
+/// another program has taken the old one.
 pub(crate) fn choose_metrics_port(
     config: &mut ClusterConfig,
     voter_ports: &[u16],
@@ -52,7 +54,8 @@ pub(crate) fn choose_metrics_port(
         }
         Ok(_) if address.port() != 0 => {}
         _ => {
-            // The cluster's servers don't listen yet, so their ports look free.
+            // The ports already assigned to the cluster's servers look free, because these servers
+            // don't listen yet. Exclude those ports.
             let taken =
                 [voter_ports, &[config.s3_port, config.gateway_port, config.page_port]].concat();
             let free = free_ports(&address.ip().to_string(), taken.len() + 1)?;

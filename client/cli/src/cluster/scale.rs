@@ -16,11 +16,12 @@ use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
 const POLL: Duration = Duration::from_millis(100);
-/// The controller sends a decision within this time after it has read the status. So a decision
-/// from before `ebb scale` can overwrite the command's number only this long.
+/// Time within which the controller sends an automatic sizing decision after reading the cluster's
+/// status. So a decision from before `ebb scale` can overwrite the node count that the command has
+/// set only for this long.
 const RACE_WINDOW: Duration = Duration::from_secs(1);
 
-/// `ebb scale`
+/// The command-line arguments of `ebb scale`.
 #[derive(Args, Debug)]
 pub(crate) struct Scale {
     /// A fixed number of data nodes (0: until a client needs one), or `auto`: the load decides
@@ -43,7 +44,7 @@ pub(crate) struct Scale {
     pub deadline: u64,
 }
 
-/// The argument of `ebb scale`.
+/// The argument of `ebb scale`: a fixed number of data nodes, or automatic sizing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Nodes {
     Number(u32),
@@ -57,8 +58,9 @@ fn parse_nodes(text: &str) -> Result<Nodes, String> {
     }
 }
 
-/// The call that sets the number of nodes. It turns automatic sizing off. The exception is zero
-/// nodes: then automatic sizing stays on, unless it would start a node again at once.
+/// Returns the administrative call that sets the number of data nodes. The call turns automatic
+/// sizing off, except for zero nodes: then automatic sizing stays on, unless it would start a node
+/// again at once.
 pub(crate) fn call_to_scale(status: &ClusterStatus, nodes: u32) -> AdminCall {
     let allows_zero = status.sizing.as_ref().is_some_and(|(s, _)| s.min == 0 && !s.dry_run);
     match nodes == 0 && status.jobs.jobs == 0 && allows_zero {
@@ -67,7 +69,7 @@ pub(crate) fn call_to_scale(status: &ClusterStatus, nodes: u32) -> AdminCall {
     }
 }
 
-/// `ebb scale`
+/// Runs the command `ebb scale`.
 pub(crate) async fn scale(cli: &Target, args: &Scale) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     let local = local_layout(cli);
@@ -121,7 +123,8 @@ pub(crate) async fn scale(cli: &Target, args: &Scale) -> Result<(), CliError> {
             Err(e) => return Err(e.into()),
         };
         if sizing_stays_on && s.desired_nodes > 0 && started.elapsed() < RACE_WINDOW {
-            // An older decision of the controller has overwritten the number, so set it again.
+            // An automatic sizing decision from before this command has overwritten the node count,
+            // so set the count again.
             admin_within(&meta, call.clone(), STATUS_TIMEOUT).await?;
         } else if nodes == 0 && s.desired_nodes > 0 {
             let why = "data nodes are wanted again, as when a client reads or writes; stop its \
@@ -171,8 +174,9 @@ pub(crate) async fn scale(cli: &Target, args: &Scale) -> Result<(), CliError> {
     }
 }
 
-/// Flushes everything, and returns whether that succeeded within `limit`. At zero nodes this is
-/// still needed, because nodes that leave don't flush inline data (R142).
+/// Flushes all dirty files to S3, and returns whether that succeeded within `limit`. Scaling to
+/// zero data nodes needs this flush, because inline data (the content of small files) is on the
+/// metadata servers, and draining the nodes doesn't flush it (R142).
 async fn flushes_within(meta: &MetaClient, limit: Duration) -> bool {
     let flush = tokio::time::timeout(limit, flush_subtrees(meta, &[InodeId::ROOT], true));
     matches!(flush.await, Ok(Ok(report)) if report.remaining == 0)

@@ -28,12 +28,13 @@ use std::time::Duration;
 /// Timeout for the start of a cluster. Formatting the devices takes most of it.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL: Duration = Duration::from_millis(100);
-/// Smallest device of a node: its journal, its checkpoints, and some space for data.
+/// Minimum size in bytes of a data node's device: enough for the node's journal and checkpoints,
+/// and for some data.
 const NODE_CAPACITY_MIN: u64 = 256 << 20;
-/// Default of `--size`, the device space of a node.
+/// Default of `--size`: the device space of each data node, in bytes.
 const NODE_CAPACITY: u64 = 2 << 30;
 
-/// `ebb up`
+/// The command-line arguments of `ebb up`.
 #[derive(Args, Debug)]
 pub(crate) struct Up {
     /// s3://BUCKET[/PREFIX]; default: an embedded S3 server
@@ -74,18 +75,18 @@ pub(crate) struct Up {
     /// Hides the global option of this name from the help, because `ebb up` refuses it.
     #[arg(long, hide = true, global = true, env = "EBB_CLUSTER")]
     cluster: Option<String>,
-    /// Hides the global option, like `cluster`.
+    /// Hides the global option `--key-file` from the help, because `ebb up` refuses it.
     #[arg(long, hide = true, global = true, env = "EBB_KEY_FILE", value_parser = maybe_empty())]
     key_file: Option<PathBuf>,
-    /// Hides the global option, like `cluster`.
+    /// Hides the global option `--token-file` from the help, because `ebb up` refuses it.
     #[arg(long, hide = true, global = true, env = "EBB_TOKEN_FILE", value_parser = maybe_empty())]
     token_file: Option<PathBuf>,
 }
 
-/// Starts a cluster, or takes over a running one.
+/// Runs the command `ebb up`: starts the local cluster, or attaches to it if it is already running.
 pub(crate) async fn up(cli: &Target, args: &Up) -> Result<(), CliError> {
-    // With these options, `--mount` would mount another cluster, and Ctrl-C would shut that cluster
-    // down.
+    // Refuse the options that name another cluster or credential. With them, `--mount` would mount
+    // that other cluster, and Ctrl-C would shut it down.
     if cli.cluster.is_some() || cli.key_file.is_some() || ebb_cli::find::token(cli)?.is_some() {
         return Err(CliError::usage(
             "`ebb up` starts the cluster in --dir, with a key of its own: leave out --cluster, --key-file and --token-file, and unset EBB_CLUSTER, EBB_KEY_FILE, EBB_TOKEN and EBB_TOKEN_FILE",
@@ -157,8 +158,8 @@ pub(crate) async fn up(cli: &Target, args: &Up) -> Result<(), CliError> {
     down(cli, &Down { keep: false, abandon: false, end_jobs: false, timeout: 60 }).await
 }
 
-/// Returns the stored configuration with the changes from `args`, or a new configuration. The flag
-/// is true for a new one.
+/// Loads the cluster's configuration and applies `args` to it, or creates the configuration if the
+/// directory has no cluster. Returns the configuration, and whether it was newly created.
 fn configure(args: &Up, layout: &Layout) -> Result<(ClusterConfig, bool), CliError> {
     let tuning = args.config.as_deref().map(Tuning::read).transpose()?;
     if !layout.exists() {
@@ -278,8 +279,9 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
     if let Some(first) = ports.first_mut().filter(|_| meta_port != 0) {
         *first = meta_port;
     }
-    // The embedded server's keys are stored beside its data, and protect nothing that the
-    // directory's mode doesn't. So a new cluster can open a kept `s3/` folder with new keys.
+    // The embedded S3 server's credentials are random for each new cluster. They are stored beside
+    // the server's data, and protect nothing that the directory's mode doesn't. So a new cluster
+    // can reuse the `s3/` folder of an earlier cluster with new credentials.
     let id: [u8; 16] = random(16)?.try_into().unwrap_or_default();
     let mut config = ClusterConfig {
         cluster: ClusterIdHex(ClusterId(u128::from_le_bytes(id))),
@@ -322,8 +324,8 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
     if voters > 1 {
         Voters::found(&ports).save(layout)?;
     } else {
-        // The file may be left from an earlier cluster in this directory, of which only the bucket
-        // was kept.
+        // Remove a stale voters file (the list of metadata servers), which an earlier cluster in
+        // this directory may have left.
         let _ = std::fs::remove_file(layout.voters());
     }
     Ok(config)
@@ -343,8 +345,9 @@ fn address(args: &Up) -> Result<(String, u16), CliError> {
     Ok((host.to_owned(), port))
 }
 
-/// Stops the servers that a failed start left running. If this start made the directory, its
-/// configuration is removed, so that the next try may name another bucket; older data stays.
+/// Stops the servers that a failed `ebb up` left running. If that `ebb up` created the cluster
+/// (`is_new`), also removes the configuration file, so that the next attempt may name another
+/// bucket. Older data in the directory stays.
 async fn undo_start(layout: &Layout, is_new: bool) {
     if let Some(pid) = process::running_pid(layout, "controller") {
         let _ = kill(pid, Signal::SIGTERM);
@@ -358,13 +361,14 @@ async fn undo_start(layout: &Layout, is_new: bool) {
     }
 }
 
-/// Starts the controller unless one runs. Returns true if it started one.
+/// Starts the controller process unless it is already running. Returns whether a process was
+/// started.
 fn start_controller(layout: &Layout) -> Result<bool, CliError> {
     if process::running_pid(layout, "controller").is_some() {
         return Ok(false);
     }
-    // If servers have outlived their controller, the new controller runs the same program as they
-    // do.
+    // If servers have outlived their controller, start the new controller from the executable that
+    // those servers run, so that all have the same version.
     let program = program::of_cluster(layout).unwrap_or_else(|| program::OWN.into());
     let open =
         || std::fs::OpenOptions::new().create(true).append(true).open(layout.log("controller"));
@@ -385,8 +389,9 @@ fn start_controller(layout: &Layout) -> Result<bool, CliError> {
     Ok(true)
 }
 
-/// Waits until every group has a node. If the cluster has no nodes, or they are started elsewhere,
-/// a reply of the metadata plane is enough. `started`: this command has started the controller.
+/// Waits until every placement group has a data node. If the cluster has no data nodes, or they are
+/// started on other machines, a reply from the metadata leader is enough. `started` tracks whether
+/// this command started the controller.
 async fn wait_until_serving(
     layout: &Layout,
     started: &mut bool,
@@ -410,8 +415,8 @@ async fn wait_until_serving(
                     let groups = s.map.groups().count();
                     let all_placed = groups > 0 && placed == groups;
                     let is_scaled_to_zero = desired == 0 && s.wake_nodes > 0;
-                    // If an `ebb down` was killed, its shutdown expires, and the cluster serves
-                    // again. Wait for that.
+                    // If an `ebb down` was killed halfway, the shutdown that it began expires, and
+                    // the cluster serves again. Wait for that expiry.
                     let may_resume = s.shutting_down && started_at.elapsed() < 2 * SHUTDOWN_LEASE;
                     let must_wait = may_resume
                         || (*started && has_gateway && !layout.run("gateway.ready").exists());
@@ -425,8 +430,9 @@ async fn wait_until_serving(
                     progress(&last_state);
                 }
                 Err(ControllerError::Meta(e @ RpcError::WireVersion { .. })) => {
-                    // The running cluster must not be stopped: this program may be unable to read
-                    // its dirty data.
+                    // The running cluster has another version. Clearing `started` keeps the caller
+                    // from stopping that cluster, whose dirty data this executable may be unable to
+                    // read.
                     *started = false;
                     return Err(e.into());
                 }
@@ -439,7 +445,8 @@ async fn wait_until_serving(
         if alive {
             controller_seen = Instant::now();
         } else if !*started {
-            // The controller that ran when this command began has ended since.
+            // The controller that was running when this command began has exited, so start a new
+            // one.
             *started = start_controller(layout)?;
         } else if controller_seen.elapsed() > Duration::from_secs(5) {
             let message = process::last_log_line(layout, "controller");
@@ -458,7 +465,7 @@ async fn wait_until_serving(
     }
 }
 
-/// Removes the error files of earlier starts.
+/// Removes the `.failed` files, in which servers reported why an earlier start failed.
 fn clear_failures(layout: &Layout) {
     for entry in std::fs::read_dir(layout.dir().join("run")).into_iter().flatten().flatten() {
         if entry.path().extension().is_some_and(|e| e == "failed") {
@@ -467,9 +474,9 @@ fn clear_failures(layout: &Layout) {
     }
 }
 
-/// The name and the error of a server that failed to start. The error is in a `.failed` file beside
-/// the server's ready file. A voter's failure is ignored while the other voters are a majority,
-/// unless its cause concerns all voters (S3, the bucket).
+/// Returns the name and the error of a server that failed to start, from the `.failed` file that
+/// the server wrote. A metadata server's failure is ignored while the other metadata servers are a
+/// majority, unless the cause concerns all of them (S3, the bucket).
 fn failed_server(layout: &Layout, voters: &[String]) -> Option<(String, String)> {
     let dir = std::fs::read_dir(layout.dir().join("run")).ok()?;
     let mut failed_voters = Vec::new();
@@ -494,7 +501,8 @@ fn failed_server(layout: &Layout, voters: &[String]) -> Option<(String, String)>
     if has_majority { None } else { failed_voters.pop() }
 }
 
-/// The error for a server that does not start. The first line of `message` is its exit code.
+/// Builds the error for a server that does not start. `message` is the content of the server's
+/// `.failed` file, whose first line is the server's exit code.
 fn start_error(layout: &Layout, name: &str, message: &str) -> CliError {
     let (code, message) = message.split_once('\n').unwrap_or(("1", message));
     CliError::with_code(
@@ -562,8 +570,8 @@ fn print_summary(
     Ok(())
 }
 
-/// Refuses to start servers in a shell that has the variables of `ebb env`. The servers would use
-/// the gateway's credentials for their bucket.
+/// Refuses to start servers in a shell whose AWS variables come from `ebb env`. Those credentials
+/// are for the gateway, but the servers would use them for the S3 bucket.
 fn refuse_gateway_credentials(args: &Up, layout: &Layout) -> Result<(), CliError> {
     let is_elsewhere = args.bucket.is_some() || layout.load().is_ok_and(|c| !c.embedded_s3);
     if is_elsewhere

@@ -9,7 +9,7 @@ use ebb_cli::target::Target;
 use ebb_client::{Advice, Attr, ClientError, FileKind, FileSystem, Owner, Time};
 use std::io::Write;
 
-/// `ebb cp`
+/// The command-line arguments of `ebb cp`.
 #[derive(Args, Debug)]
 pub(crate) struct Cp {
     /// Copy directories with their contents
@@ -23,7 +23,7 @@ pub(crate) struct Cp {
     pub paths: Vec<String>,
 }
 
-/// `ebb ls`
+/// The command-line arguments of `ebb ls`.
 #[derive(Args, Debug)]
 pub(crate) struct Ls {
     /// Show modes, owners, sizes and times
@@ -42,7 +42,7 @@ pub(crate) struct Paths {
     pub paths: Vec<String>,
 }
 
-/// `ebb mkdir`
+/// The command-line arguments of `ebb mkdir`.
 #[derive(Args, Debug)]
 pub(crate) struct Mkdir {
     /// Create missing parents; no error if the directory exists
@@ -53,7 +53,7 @@ pub(crate) struct Mkdir {
     pub paths: Vec<String>,
 }
 
-/// `ebb mv`
+/// The command-line arguments of `ebb mv`.
 #[derive(Args, Debug)]
 pub(crate) struct Mv {
     /// Old path
@@ -62,7 +62,7 @@ pub(crate) struct Mv {
     pub target: String,
 }
 
-/// `ebb rm`
+/// The command-line arguments of `ebb rm`.
 #[derive(Args, Debug)]
 pub(crate) struct Rm {
     /// Remove directories with their contents
@@ -80,7 +80,7 @@ fn own_ids() -> Owner {
     Owner { uid: nix::unistd::geteuid().as_raw(), gid: nix::unistd::getegid().as_raw() }
 }
 
-/// `ebb cp`
+/// Runs the command `ebb cp`.
 pub(crate) async fn cp(cli: &Target, args: &Cp) -> Result<(), CliError> {
     let Some((target, sources)) = args.paths.split_last() else {
         return Err(CliError::usage("ebb cp SOURCE… TARGET"));
@@ -93,8 +93,8 @@ pub(crate) async fn cp(cli: &Target, args: &Cp) -> Result<(), CliError> {
         if let Location::Local(path) = &target
             && path.is_symlink()
         {
-            // An earlier copy may have made this link, from an object that another writer put into
-            // the bucket.
+            // Refuse to follow a symbolic link at the target: an earlier copy may have created the
+            // link from an object that an untrusted writer put into the bucket.
             return Err(CliError::usage(format!(
                 "{target} is a symbolic link: remove it, or write {target}/ to copy into the \
                  directory that it points to"
@@ -146,7 +146,7 @@ async fn is_directory(fs: &FileSystem, place: &Location) -> bool {
     }
 }
 
-/// `ebb ls`
+/// Runs the command `ebb ls`.
 pub(crate) async fn ls(cli: &Target, args: &Ls) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         let attr =
@@ -188,7 +188,7 @@ pub(crate) async fn ls(cli: &Target, args: &Ls) -> Result<(), CliError> {
     .await
 }
 
-/// `ebb cat`
+/// Runs the command `ebb cat`.
 pub(crate) async fn cat(cli: &Target, args: &Paths) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         for path in &args.paths {
@@ -216,7 +216,7 @@ pub(crate) async fn cat(cli: &Target, args: &Paths) -> Result<(), CliError> {
     .await
 }
 
-/// `ebb stat`
+/// Runs the command `ebb stat`.
 pub(crate) async fn stat(cli: &Target, args: &Paths) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         let mut rows = Vec::new();
@@ -245,7 +245,7 @@ pub(crate) async fn stat(cli: &Target, args: &Paths) -> Result<(), CliError> {
     .await
 }
 
-/// The kind of a file as a letter of `ls -l`, and as a word.
+/// Returns a file type's letter in `ls -l`, and the type's name.
 fn kind(kind: FileKind) -> (char, &'static str) {
     match kind {
         FileKind::File | FileKind::HardLink => ('-', "file"),
@@ -258,7 +258,7 @@ fn kind(kind: FileKind) -> (char, &'static str) {
     }
 }
 
-/// A file as a row of `ebb ls --json`.
+/// Formats a file's name and attributes as a row of `ebb ls --json`.
 pub(crate) fn file_json(name: &[u8], a: &Attr) -> serde_json::Value {
     serde_json::json!({
         "name": String::from_utf8_lossy(name), "inode": a.inode.number(), "id": a.inode.0,
@@ -268,7 +268,8 @@ pub(crate) fn file_json(name: &[u8], a: &Attr) -> serde_json::Value {
     })
 }
 
-/// A file as a line of `ebb ls -l`. A star marks a dirty file.
+/// Formats a file as a line of `ebb ls -l`. A star marks a dirty file, whose changes are not in S3
+/// yet.
 fn long_line(name: &str, a: &Attr) -> String {
     let kind = kind(a.kind).0;
     let bits: String = (0..9)
@@ -293,7 +294,7 @@ fn date(t: Time) -> String {
         .unwrap_or_else(|| t.0.to_string())
 }
 
-/// `ebb mkdir`
+/// Runs the command `ebb mkdir`.
 pub(crate) async fn mkdir(cli: &Target, args: &Mkdir) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         for path in &args.paths {
@@ -331,7 +332,7 @@ pub(crate) async fn mkdir(cli: &Target, args: &Mkdir) -> Result<(), CliError> {
     .await
 }
 
-/// `ebb mv`
+/// Runs the command `ebb mv`.
 pub(crate) async fn mv(cli: &Target, args: &Mv) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         let (parent, name) =
@@ -353,7 +354,7 @@ pub(crate) async fn mv(cli: &Target, args: &Mv) -> Result<(), CliError> {
     .await
 }
 
-/// `ebb rm`
+/// Runs the command `ebb rm`.
 pub(crate) async fn rm(cli: &Target, args: &Rm) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         for path in &args.paths {

@@ -25,20 +25,21 @@ use tokio::task::JoinSet;
 
 /// Bytes read or written at a time.
 const BLOCK_BYTES: usize = 1 << 20;
-/// Files queued ahead of the workers.
+/// Maximum number of file copies that are queued or running before the directory traversal pauses.
 const QUEUE_MAX: usize = 256;
 
 /// The source or the target of a copy.
 #[derive(Clone, Debug)]
 pub(crate) enum Location {
-    /// On this machine.
+    /// A path in this machine's own file system.
     Local(PathBuf),
-    /// In the file system.
+    /// A path in the Ebbtide file system, written `ebb:/path`.
     Ebb(Vec<u8>),
 }
 
 impl Location {
-    /// `ebb:/path` or a local path.
+    /// Parses an argument of `ebb cp`: `ebb:/path` is in the cluster, and anything else is a local
+    /// path.
     pub(crate) fn parse(text: &str) -> Self {
         match text.strip_prefix("ebb:") {
             Some(path) => Self::Ebb(path.as_bytes().to_vec()),
@@ -46,7 +47,7 @@ impl Location {
         }
     }
 
-    /// The last component, for `cp a/b dir/`.
+    /// Returns the last component of the path, which `cp a/b dir/` uses as the name of the copy.
     pub(crate) fn name(&self) -> Option<Vec<u8>> {
         match self {
             Self::Local(p) => {
@@ -60,7 +61,7 @@ impl Location {
         }
     }
 
-    /// This location with one more path component.
+    /// Returns this location with `name` appended as a path component.
     pub(crate) fn join(&self, name: &[u8]) -> Self {
         match self {
             Self::Local(p) => Self::Local(p.join(OsStr::from_bytes(name))),
@@ -96,7 +97,7 @@ pub(crate) struct Copier {
 }
 
 impl Copier {
-    /// Copies at most `concurrency` files at a time.
+    /// Creates a copier that copies at most `concurrency` files at a time.
     pub(crate) fn new(fs: FileSystem, bar: ProgressBar, concurrency: usize) -> Self {
         Self {
             fs,
@@ -109,7 +110,8 @@ impl Copier {
         }
     }
 
-    /// Copies one source to exactly `target`; a directory only if `recursive` is set.
+    /// Copies `source` to the path `target` itself, not into it. Refuses a directory unless
+    /// `recursive` is set.
     pub(crate) async fn copy(
         mut self,
         source: &Location,
@@ -135,7 +137,7 @@ impl Copier {
                 return self.fs.copy(s, t).await.map_err(failed);
             }
         };
-        // Waits for the running copies before it returns a result.
+        // Wait for the file copies that are still running, even if the traversal has failed.
         let rest = self.drain(0).await;
         result?;
         rest?;
@@ -175,7 +177,7 @@ impl Copier {
         Ok(())
     }
 
-    // --- in ------------------------------------------------------------------
+    // --- Copying from this machine into the cluster ---
 
     async fn copy_in(
         &mut self,
@@ -257,7 +259,8 @@ impl Copier {
                 let meta = entry.path().symlink_metadata().map_err(|e| failed(e.to_string()))?;
                 self.copy_entry_in(entry.path(), meta, dir, entry.file_name().into_vec()).await?;
             }
-            // The directory's times are set after all its entries were created.
+            // Wait until all entries are copied before setting the directory's times, because
+            // creating an entry changes them.
             self.drain(0).await?;
             let set = attributes(&meta, keep_owner);
             fs.setattr(dir, set).await.map_err(|e| failed(e.to_string()))?;
@@ -265,14 +268,15 @@ impl Copier {
         })
     }
 
-    /// Whether a local directory is one that this copy writes into, seen through a mount.
+    /// Returns whether a local source directory is in fact one of this copy's target directories,
+    /// seen through a mount. Copying such a directory would never end.
     fn is_target(&self, path: &Path, meta: &std::fs::Metadata) -> bool {
         use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
         self.target_dirs.contains(&meta.ino())
             && statfs(path).is_ok_and(|of| of.filesystem_type() == FUSE_SUPER_MAGIC)
     }
 
-    // --- out -----------------------------------------------------------------
+    // --- Copying from the cluster to this machine ---
 
     async fn copy_out(
         &mut self,
@@ -389,14 +393,16 @@ fn attributes(meta: &std::fs::Metadata, keep_owner: bool) -> SetAttr {
     }
 }
 
-/// Whether `local` is `file`, seen through a mount. A mount shows the cluster's inode numbers.
+/// Returns whether the local file `local` is the cluster's file `file`, seen through a mount. Inode
+/// numbers can be compared, because a mount shows the cluster's inode numbers.
 fn is_same_file(local: &std::fs::Metadata, file: &Attr) -> bool {
     let ctime = local.ctime().saturating_mul(1_000_000_000).saturating_add(local.ctime_nsec());
     local.ino() == file.inode.number() && (local.len() == file.size || ctime == file.ctime.0)
 }
 
-/// Opens the target of a copy. An existing file must stay until the copy is complete. So in that
-/// case this returns a tmpfile, and `true`: the caller then gives the tmpfile the name.
+/// Opens the file in the cluster that a copy writes to. If `name` already exists, the old file must
+/// stay until the copy is complete. In that case this returns an unnamed temporary file and `true`,
+/// and the caller links that file as `name` at the end.
 async fn open_target(
     fs: &FileSystem,
     parent: InodeId,
@@ -450,8 +456,8 @@ async fn copy_file_in(
             let named = fs.name_file(file.handle, parent, name, new);
             inode = named.await.map_err(|e| with_path(&e))?.inode;
         }
-        // The attributes are set after the data, because writes would change the times. The commit
-        // at the close sends size and attributes together.
+        // Set the attributes after writing the data, because writes would change the times. The
+        // flush below then sends the size and the attributes in one metadata update.
         fs.setattr(inode, attributes(meta, keep_owner)).await.map_err(|e| with_path(&e))?;
         fs.flush(file.handle).await.map_err(|e| with_path(&e))?;
         Ok(at)
@@ -479,9 +485,11 @@ async fn replace_with_symlink(
     }
 }
 
-/// The kind of a special file, and a device's number.
+/// Returns the file type and the device number of a pipe, socket or device file. `None` for other
+/// types.
 fn special_kind(meta: &std::fs::Metadata) -> Option<(FileKind, u32)> {
-    // The lower 32 bits of the C library's device number are Linux's number.
+    // The lower 32 bits of the C library's `dev_t` are the kernel's own encoding of the device
+    // number, so the cast loses nothing.
     let (kind, device) = (meta.file_type(), meta.rdev() as u32);
     match () {
         () if kind.is_fifo() => Some((FileKind::Fifo, 0)),
@@ -510,7 +518,8 @@ async fn replace_with_special(
     }
 }
 
-/// Copies a file's bytes into `local`. Returns the number of bytes, and `local`.
+/// Copies the content of a file in the cluster into the open file `local`. Returns the number of
+/// bytes copied, and gives `local` back.
 async fn copy_file_out(
     fs: &FileSystem,
     bar: &ProgressBar,

@@ -14,14 +14,16 @@ use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
-/// Timeout of a call for a whole tree. The server replies when it is done.
+/// Timeout of a call that works on a whole directory tree. It is long, because the metadata leader
+/// replies only when the work is done.
 const TREE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Timeout of a flush that makes progress.
+/// Timeout of the flush call itself. It is very long, because a flush that stalls is detected
+/// separately, by `--timeout`.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 /// How often `ebb flush --wait` polls the progress.
 const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
-/// `ebb flush`
+/// The command-line arguments of `ebb flush`.
 #[derive(Args, Debug)]
 pub(crate) struct FlushArgs {
     /// Only files below this path
@@ -42,7 +44,7 @@ pub(crate) struct OnePath {
     pub path: String,
 }
 
-/// `ebb flush`
+/// Runs the command `ebb flush`.
 pub(crate) async fn flush(cli: &Target, args: &FlushArgs) -> Result<(), CliError> {
     let subtrees = subtrees(cli, &args.path).await?;
     let meta = find::meta(cli)?;
@@ -60,7 +62,8 @@ pub(crate) async fn flush(cli: &Target, args: &FlushArgs) -> Result<(), CliError
     print_flush(cli, args, &report, &new_conflicts)
 }
 
-/// Flushes each subtree, and returns the sum of the reports.
+/// Flushes the dirty files below each inode in `subtrees` to S3, and returns the sum of the
+/// leader's reports.
 pub(crate) async fn flush_subtrees(
     meta: &MetaClient,
     subtrees: &[InodeId],
@@ -70,7 +73,8 @@ pub(crate) async fn flush_subtrees(
     for &inode in subtrees {
         let call = Request::Admin(AdminCall::Flush { inode, wait });
         match report_of(meta.call(&call, FLUSH_TIMEOUT).await?) {
-            // The token may only read this volume. The other volumes are still flushed.
+            // Skip a volume that the user's token may only read, so that the user's other volumes
+            // are still flushed.
             Err(e) if e.code() == DENIED && subtrees.len() > 1 => {}
             report => sum.add(report?),
         }
@@ -78,7 +82,8 @@ pub(crate) async fn flush_subtrees(
     Ok(sum)
 }
 
-/// The last conflicts with other writers of the bucket.
+/// Returns the recent conflicts between this cluster and other writers of the S3 bucket, from the
+/// cluster's status.
 async fn conflicts(meta: &MetaClient) -> Vec<Conflict> {
     status_within(meta, STATUS_TIMEOUT).await.map_or(Vec::new(), |s| s.unstored.conflicts)
 }
@@ -101,8 +106,9 @@ async fn until_stalled(meta: &MetaClient, timeout: Duration, show: impl Fn(Strin
         tokio::time::sleep(PROGRESS_EVERY).await;
         let mut status = match status_within(meta, STATUS_TIMEOUT).await.map_err(CliError::from) {
             Ok(status) => status,
-            // A user's token may not read the status, so no timeout applies here. The leader itself
-            // gives the flush up if S3 takes nothing.
+            // A user's token may not read the cluster's status, so progress can't be watched here:
+            // wait without a timeout. The metadata leader itself fails the flush if S3 accepts no
+            // writes.
             Err(e) if e.code() == DENIED => std::future::pending().await,
             Err(e) if last_progress.elapsed() >= timeout => return e,
             Err(_) => continue,
@@ -174,7 +180,7 @@ fn print_flush(
 }
 
 /// Retries the changes that S3 has refused, and fails if S3 still refuses them. `ebb down` calls
-/// this before it stops all writers.
+/// this function before blocking writes to the cluster.
 pub(crate) async fn retry_refused(meta: &MetaClient) -> Result<(), CliError> {
     let status = status_within(meta, STATUS_TIMEOUT).await;
     if !status.is_ok_and(|s| s.unstored.is_refused) {
@@ -194,7 +200,7 @@ pub(crate) async fn retry_refused(meta: &MetaClient) -> Result<(), CliError> {
     )))
 }
 
-/// `ebb revert`
+/// Runs the command `ebb revert`.
 pub(crate) async fn revert(cli: &Target) -> Result<(), CliError> {
     let call = Request::Admin(AdminCall::Revert);
     let report = report_of(find::meta(cli)?.call(&call, TREE_TIMEOUT).await?)?;
@@ -220,12 +226,12 @@ pub(crate) async fn revert(cli: &Target) -> Result<(), CliError> {
     }
 }
 
-/// `ebb evict`
+/// Runs the command `ebb evict`.
 pub(crate) async fn evict(cli: &Target, args: &OnePath) -> Result<(), CliError> {
     call_for_path(cli, &args.path, |inode| AdminCall::Evict { inode }).await
 }
 
-/// `ebb warm`
+/// Runs the command `ebb warm`.
 pub(crate) async fn warm(cli: &Target, args: &OnePath) -> Result<(), CliError> {
     call_for_path(cli, &args.path, |inode| AdminCall::Warm { inode }).await?;
     if !cli.json {
@@ -243,8 +249,8 @@ async fn call_for_path(
     call_for_subtrees(&find::meta(cli)?, &subtrees, call).await
 }
 
-/// Sends a call for each subtree. If there are several subtrees, skips those that the token may
-/// only read.
+/// Sends the administrative call `call` once for each inode in `subtrees`. If there are several
+/// subtrees, skips those that the user's token may only read.
 pub(crate) async fn call_for_subtrees(
     meta: &MetaClient,
     subtrees: &[InodeId],

@@ -1,9 +1,10 @@
-//! The local side of `ebb cp`. Names, kinds and modes of a copy come from objects, which anybody
-//! with a key for the bucket may have written. So nothing here follows a symbolic link, writes into
-//! an existing file, or makes a device or a set-ID bit (docs/change/PROTOCOL.md, R104).
+//! Creates the local files when `ebb cp` copies out of the cluster. Names, types and modes come
+//! from S3 objects, which anybody with a key for the bucket may have written. So nothing here
+//! follows a symbolic link, writes into an existing file, or makes a device or a set-ID bit
+//! (docs/change/PROTOCOL.md, R104).
 //!
-//! Each call walks down from the target's parent directory, one name at a time. So it doesn't
-//! follow a link that appears during the copy either.
+//! Each operation resolves its path from the target's parent directory, one component at a time. So
+//! a symbolic link that appears during the copy isn't followed either.
 
 use ebb_client::{Attr, FileKind, Time};
 use nix::errno::Errno;
@@ -33,7 +34,7 @@ pub(crate) struct LocalTree {
     keep_owner: bool,
 }
 
-/// One name in an open directory.
+/// A directory entry: an open directory, and a name in it. The name need not exist yet.
 struct Entry<'a> {
     dir: OwnedFd,
     name: &'a [u8],
@@ -65,7 +66,8 @@ impl Drop for TemporaryFile {
     }
 }
 
-/// Whether the path is `/dev/null`, a named pipe or the like, which takes bytes and stays as it is.
+/// Returns whether `path` is a character device (such as `/dev/null`) or a named pipe. A copy
+/// writes into such a file instead of replacing it.
 pub(crate) fn is_sink(path: &Path) -> bool {
     path.symlink_metadata().is_ok_and(|m| m.file_type().is_char_device() || m.file_type().is_fifo())
 }
@@ -94,8 +96,8 @@ impl LocalTree {
         Ok(at)
     }
 
-    /// Makes a directory, unless one exists. Only its owner has rights in a new directory until
-    /// [`Self::finish_directory`].
+    /// Creates a directory at `path`, unless a directory exists there. Only the owner may access a
+    /// new directory until [`Self::finish_directory`] sets the final mode.
     pub(crate) fn directory(&self, path: &[u8]) -> io::Result<()> {
         let entry = self.entry(path)?;
         match entry.kind()? {
@@ -164,8 +166,8 @@ impl Entry<'_> {
         }
     }
 
-    /// Whether a file has this name. Fails for a directory or a device, which a copy never
-    /// replaces.
+    /// Returns whether a file with this name exists. Fails if that file is a directory or a device,
+    /// which a copy never replaces.
     fn check_replaceable(&self) -> io::Result<bool> {
         match self.kind()? {
             Some(SFlag::S_IFDIR) => Err(Errno::EISDIR.into()),

@@ -1,4 +1,5 @@
-//! The session in which a command works on files, and the paths that commands take.
+//! Opens and closes the cluster session of a command that works on files, and resolves the
+//! command's path arguments.
 
 use ebb_cli::exit::CliError;
 use ebb_cli::find;
@@ -16,7 +17,8 @@ async fn connect(cli: &Target, label_prefix: &str) -> Result<FileSystem, CliErro
     Ok(FileSystem::new(&cluster))
 }
 
-/// Runs `work` in a session, and closes the session also after an error.
+/// Opens a session with the cluster, runs `work` in it, and closes the session, also after an
+/// error.
 pub(crate) async fn with_fs<T>(
     cli: &Target,
     work: impl AsyncFnOnce(&FileSystem) -> Result<T, CliError>,
@@ -24,7 +26,8 @@ pub(crate) async fn with_fs<T>(
     with_fs_as(cli, "ebb command", work).await
 }
 
-/// Like [`with_fs`]. `ebb status --verbose` lists the session under `label_prefix` and the pid.
+/// Opens a session with the cluster, runs `work` in it, and closes the session, also after an
+/// error. `ebb status --verbose` lists the session under `label_prefix` and the pid.
 pub(crate) async fn with_fs_as<T>(
     cli: &Target,
     label_prefix: &str,
@@ -55,8 +58,9 @@ pub(crate) fn error_at(path: &str) -> impl Fn(ClientError) -> CliError + '_ {
     }
 }
 
-/// The roots of the subtrees that a path names. Mostly that is the path's own inode. A directory
-/// above the volumes of a token is synthetic, and stands for the volumes below it.
+/// Returns the inodes of the directory trees that `path` names. Usually that is just the path's own
+/// inode. But a token sees only its volumes, and a directory above them is synthetic (it has no
+/// real inode); for such a directory this returns the volumes below it.
 pub(crate) async fn subtrees(cli: &Target, path: &str) -> Result<Vec<InodeId>, CliError> {
     with_fs(cli, async |fs| {
         let mut pending = vec![fs.resolve(cluster_path(path)).await.map_err(error_at(path))?.inode];
@@ -75,7 +79,8 @@ pub(crate) async fn subtrees(cli: &Target, path: &str) -> Result<Vec<InodeId>, C
     .await
 }
 
-/// If a local path is in an Ebbtide mount, returns its part below the mount point.
+/// If the local path `path` is inside an Ebbtide mount, returns the path relative to the mount
+/// point.
 pub(crate) fn below_mount(path: &Path) -> Option<PathBuf> {
     let mounts = ebb_fuse::mounts();
     mounts.iter().rev().find_map(|mount| path.strip_prefix(mount).ok()).map(Path::to_owned)

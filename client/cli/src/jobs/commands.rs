@@ -12,10 +12,10 @@ use ebb_metaplane_protocol::{Query, QueryReply, Request, Response};
 use std::io::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Timeout of a request without a session.
+/// Timeout of the query that lists all jobs.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// `ebb job`
+/// The command-line arguments of `ebb job`.
 #[derive(Args, Debug)]
 pub(crate) struct Job {
     /// What to do
@@ -64,7 +64,7 @@ pub(crate) struct Hints {
     pub peak: u64,
 }
 
-/// `ebb job begin`
+/// The command-line arguments of `ebb job begin`.
 #[derive(Args, Debug)]
 pub(crate) struct JobBegin {
     /// First part of the directory's name
@@ -77,7 +77,7 @@ pub(crate) struct JobBegin {
     pub hints: Hints,
 }
 
-/// `ebb job hold`
+/// The command-line arguments of `ebb job hold`.
 #[derive(Args, Debug)]
 pub(crate) struct JobHold {
     /// Number or name of the job in `ebb job list`, or its label
@@ -87,7 +87,7 @@ pub(crate) struct JobHold {
     pub hold: u64,
 }
 
-/// `ebb job end`
+/// The command-line arguments of `ebb job end`.
 #[derive(Args, Debug)]
 pub(crate) struct JobEnd {
     /// Numbers or names of jobs in `ebb job list`, or their labels
@@ -95,14 +95,14 @@ pub(crate) struct JobEnd {
     pub jobs: Vec<String>,
 }
 
-/// A job.
+/// The argument of `ebb job show`: which job is meant.
 #[derive(Args, Debug)]
 pub(crate) struct OneJob {
     /// Number or name of the job in `ebb job list`, or its label
     pub job: String,
 }
 
-/// `ebb job keep`
+/// The command-line arguments of `ebb job keep`.
 #[derive(Args, Debug)]
 pub(crate) struct JobKeep {
     /// Path in the file system (ebb:/path or /path) of a file or directory in a job
@@ -122,7 +122,7 @@ impl From<&Hints> for JobHints {
     }
 }
 
-/// `ebb job`
+/// Runs the command `ebb job`.
 pub(crate) async fn job(cli: &Target, args: &Job) -> Result<(), CliError> {
     match &args.subcommand {
         JobCommand::Run(args) => crate::jobs::run::run(cli, args).await,
@@ -166,8 +166,8 @@ pub(crate) async fn end(cli: &Target, names: &[String]) -> Result<(), CliError> 
     .await
 }
 
-/// Ends a job, and prints its usage. That goes to standard error, because standard output belongs
-/// to the job's command.
+/// Ends a job, and prints how much storage the job has used. The report goes to standard error,
+/// because standard output belongs to the command that ran in the job.
 pub(crate) async fn end_and_report(
     cli: &Target,
     fs: &ebb_client::FileSystem,
@@ -268,7 +268,8 @@ fn without_mount_point(path: &str) -> &str {
     path.find("/.ebb/jobs/").map_or(path, |at| &path[at..])
 }
 
-/// The live job of this name, path or number, or the only one with this label.
+/// Finds the running job whose name, path or number is `wanted`, or else the only running job with
+/// that label.
 fn find_job<'a>(jobs: &'a [JobInfo], wanted: &str) -> Result<&'a JobInfo, CliError> {
     let wanted = without_mount_point(wanted);
     let wanted = wanted.strip_prefix("/.ebb/jobs/").unwrap_or(wanted).trim_end_matches('/');
@@ -299,7 +300,7 @@ fn ms_between(from_ns: i64, to_ns: i64) -> u64 {
     to_ns.saturating_sub(from_ns).max(0) as u64 / 1_000_000
 }
 
-/// Describes a job's holder and age.
+/// Returns a line that says when a job began, and which session or time limit keeps the job alive.
 pub(crate) fn holder_text(job: &JobInfo) -> String {
     let begun = output::age(ms_between(job.begun.0, now_ns()));
     if job.has_ended {

@@ -1,10 +1,11 @@
-//! Paths of jobs below a mount. If the cluster is mounted, `$EBB_JOB` is such a local path, and
-//! each command accepts it in place of a path in the cluster.
+//! Translates between a job's path in the cluster and its local path below a mount. If the cluster
+//! is mounted, `$EBB_JOB` is a local path, and each command accepts it in place of a path in the
+//! cluster.
 //!
 //! All other arguments are paths in the cluster, even if they begin with a mount point. Otherwise
-//! `ebb rm -r /data` would remove everything as soon as the cluster is mounted on `/data`. In a
-//! working directory inside a mount, a relative path could be meant from there or from the root, so
-//! it is refused.
+//! `ebb rm -r /data` would remove everything as soon as the cluster is mounted on `/data`. If the
+//! working directory is inside a mount, a relative path is refused: it could be relative to the
+//! working directory or to the cluster's root directory.
 
 use crate::files::session::{below_mount, with_fs};
 use ebb_cli::exit::CliError;
@@ -17,7 +18,7 @@ use std::time::Duration;
 
 /// Timeout for finding this cluster's mount, because a mount of another cluster may hang.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The directory of all jobs, below the root.
+/// The directory that contains all job directories, relative to the cluster's root directory.
 const JOBS: &str = ".ebb/jobs";
 
 /// The first of `mounts` that belongs to this cluster, and for which `accepts` returns true.
@@ -26,8 +27,9 @@ async fn find_mount(
     mounts: Vec<PathBuf>,
     accepts: impl Fn(&Path) -> bool + Clone + Send + 'static,
 ) -> Option<PathBuf> {
-    // The ctime of `.ebb` identifies the cluster: the directory is made with the first job and
-    // never changes, and no other cluster has made its own in the same nanosecond.
+    // The ctime of the directory `.ebb` tells this cluster's mounts from those of other clusters.
+    // The directory is created with the first job and never changes, and no other cluster creates
+    // its `.ebb` in the same nanosecond.
     let created_ns = fs.resolve(b"/.ebb").await.ok()?.ctime.0;
     let is_this_cluster =
         move |m: std::fs::Metadata| m.ctime() * 1_000_000_000 + m.ctime_nsec() == created_ns;
@@ -45,8 +47,8 @@ async fn find_mount(
     tokio::time::timeout(MOUNT_TIMEOUT, found.recv()).await.ok().flatten()
 }
 
-/// The value of `$EBB_JOB`: the job's directory below a mount in which this user may write to it.
-/// Without such a mount, `ebb:/path`.
+/// Returns the value of `$EBB_JOB`: the local path of the job's directory, below a mount through
+/// which this user may write to the directory. If there is no such mount, returns `ebb:/path`.
 pub(crate) async fn job_directory(fs: &FileSystem, path: &str) -> PathBuf {
     let below = PathBuf::from(path.trim_start_matches('/'));
     let dir = below.clone();
@@ -57,25 +59,27 @@ pub(crate) async fn job_directory(fs: &FileSystem, path: &str) -> PathBuf {
     }
 }
 
-/// The mounts in which `path` is at or below `dir`.
+/// Returns the mount points for which the local path `path` is at or below `MOUNT_POINT/dir`.
 fn mounts_containing(path: &str, dir: &str) -> Vec<PathBuf> {
     let mut mounts = ebb_fuse::mounts();
     mounts.retain(|mount| Path::new(path).starts_with(mount.join(dir)));
     mounts
 }
 
-/// `path` as `ebb:/path`, if it is at or below `dir` in a mount of this cluster.
+/// Translates the local path `path` to the form `ebb:/path`, if it is at or below `MOUNT_POINT/dir`
+/// for a mount of this cluster.
 async fn to_cluster_path(fs: &FileSystem, path: &str, dir: &str) -> Option<String> {
     let mount = find_mount(fs, mounts_containing(path, dir), |_| true).await?;
     let below = Path::new(path).strip_prefix(mount).ok()?.to_str()?;
     Some(format!("ebb:/{below}{}", if path.ends_with('/') { "/" } else { "" }))
 }
 
-/// Resolves the target of `ebb job keep`. It is a path in the cluster. If the cluster has no such
-/// directory, it may be a local path below a mount.
+/// Resolves the target argument of `ebb job keep`. The target is taken as a path in the cluster. If
+/// the cluster has no such directory, the target may also be a local path below a mount.
 pub(crate) async fn keep_target(fs: &FileSystem, path: &str) -> String {
     let exists_in_cluster = match fs.resolve_parent(path.as_bytes()).await {
-        // The root always exists, so it doesn't tell whether a mount point is meant.
+        // The parent is the root directory, which always exists, so check the name itself: `/mnt`
+        // may be a local mount point and not a directory in the cluster.
         Ok((parent, name)) if parent.inode == ebb_client::InodeId::ROOT => {
             fs.lookup(parent.inode, &name).await.is_ok()
         }
@@ -85,8 +89,9 @@ pub(crate) async fn keep_target(fs: &FileSystem, path: &str) -> String {
     below_mount.unwrap_or_else(|| path.to_owned())
 }
 
-/// Refuses a relative path while the working directory is a folder in a mount. The command would
-/// begin at the root, and might remove another file than the user means.
+/// Refuses a relative path while the working directory is a subdirectory of a mount. The command
+/// would resolve the path from the cluster's root directory, and might remove another file than the
+/// user means.
 pub(crate) fn refuse_if_ambiguous(path: &str) -> Result<(), CliError> {
     if path.starts_with('/') || path.starts_with("ebb:") {
         return Ok(());
@@ -100,7 +105,8 @@ pub(crate) fn refuse_if_ambiguous(path: &str) -> Result<(), CliError> {
     }
 }
 
-/// Replaces each argument that names a job's file below a mount by its `ebb:/path`.
+/// Rewrites each argument that is the local path of a job's file (below a mount) to the form
+/// `ebb:/path`.
 pub(crate) async fn translate(cli: &Target, paths: Vec<&mut String>) -> Result<(), CliError> {
     if paths.iter().all(|path| !path.contains(JOBS) || mounts_containing(path, JOBS).is_empty()) {
         return Ok(());

@@ -1,7 +1,8 @@
-//! `ebb job run`: holds a job for as long as a command runs (docs/use/JOBS.md).
+//! `ebb job run`: keeps a job alive for as long as a command runs (docs/use/JOBS.md).
 //!
-//! The session of this process holds the job. A stopped process doesn't renew its session. So
-//! before Ctrl-Z stops this process, it asks the leader to hold the job for [`STOPPED_HOLD`].
+//! The job lives as long as this process's session with the cluster. A suspended process doesn't
+//! renew its session. So before Ctrl-Z suspends this process, the process asks the metadata leader
+//! to keep the job for [`STOPPED_HOLD`].
 
 use super::commands::Hints;
 use crate::files::session::with_fs_as;
@@ -19,13 +20,13 @@ use std::io::Write;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// How long a job is held after its process was stopped. The hold must end, because a process that
-/// is killed while it is stopped can't end its job.
+/// How long a job is kept alive after `ebb job run` was suspended (Ctrl-Z). The time is limited,
+/// because a process that is killed while suspended can't end its job.
 const STOPPED_HOLD: Duration = Duration::from_secs(24 * 3_600);
-/// Timeout of the call that holds the job after Ctrl-Z.
+/// Timeout of the call that extends the job's lifetime before Ctrl-Z suspends this process.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// `ebb job run`
+/// The command-line arguments of `ebb job run`.
 #[derive(Args, Debug)]
 pub(crate) struct JobRun {
     /// First part of the directory's name
@@ -44,7 +45,8 @@ pub(crate) async fn run(cli: &Target, args: &JobRun) -> Result<(), CliError> {
     let session_label = format!("ebb job run {}", args.command[0].to_string_lossy());
     let (code, ended) = with_fs_as(cli, &session_label, async |fs| {
         let cluster = fs.cluster();
-        // From here on, signals don't end this process before its job.
+        // Catch signals before the job begins, so that no signal ends this process and leaves the
+        // job behind.
         let end_signals = Signals::catch(&[SIGTERM, SIGHUP, SIGINT])?;
         let stop_signals = Signals::catch(&[SIGTSTP, SIGTTIN, SIGTTOU])?;
         let job = cluster.begin_job(&args.label, (&args.hints).into(), Duration::ZERO).await?;
@@ -107,7 +109,8 @@ async fn execute(
                 continue;
             }
         };
-        // The terminal has sent SIGINT to the command, too.
+        // Forward the signal to the child, except SIGINT: the terminal has already sent that to the
+        // child.
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
         if let Some(pid) = pid.filter(|_| signal != Signal::SIGINT) {
             let _ = kill(Pid::from_raw(pid), signal);
@@ -115,8 +118,8 @@ async fn execute(
     }
 }
 
-/// Has the leader hold the job, and stops this process. Returns when the process continues. Prints
-/// a notice only if the process is in the foreground.
+/// Asks the metadata leader to keep the job alive, and then suspends this process with SIGSTOP.
+/// Returns when the process is continued. Tells the user only if `is_in_foreground` is set.
 async fn suspend(
     fs: &FileSystem,
     job: &JobInfo,
@@ -137,12 +140,14 @@ async fn suspend(
             ),
         });
     }
-    // A second Ctrl-Z meanwhile counts as the same one.
+    // Discard stop signals that arrived during the call above, so that a second Ctrl-Z doesn't
+    // suspend the process twice.
     while stop_signals.next().now_or_never().is_some() {}
     if continued.next().now_or_never().is_none() {
         let _ = raise(Signal::SIGSTOP);
     }
-    // The session may have expired meanwhile. Then a new session holds the job from now on.
+    // The session may have expired while the process was suspended. In that case this call ties the
+    // job to a new session.
     if let Err(e) = cluster.hold_job(job.number, Duration::ZERO).await {
         notify(format!("cannot hold job {name} again: {e}"));
     }

@@ -14,13 +14,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Timeout for a detached mount to appear.
+/// Timeout for a mount to appear in the mount table after its background process was started.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an unmount waits for the mount's queue. A change of leader takes less.
+/// How long `ebb umount` waits for the mount to send its queued metadata changes. The time outlasts
+/// a leader election.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(20);
 
-/// `ebb mount`
+/// The command-line arguments of `ebb mount`.
 #[derive(Args, Debug)]
 pub(crate) struct Mount {
     /// Where to mount; SOURCE is HOST:PORT[,…] of metadata servers, or a local cluster's directory
@@ -45,7 +46,7 @@ pub(crate) struct Mount {
     pub source: Option<String>,
 }
 
-/// `ebb umount`
+/// The command-line arguments of `ebb umount`.
 #[derive(Args, Debug)]
 pub(crate) struct Umount {
     /// Mount point
@@ -55,7 +56,7 @@ pub(crate) struct Umount {
     pub lazy: bool,
 }
 
-/// Checks the mount point, and removes a mount whose process has died.
+/// Checks that `dir` can be a mount point, and unmounts a stale mount there whose process has died.
 pub(crate) fn prepare(dir: &Path) -> Result<PathBuf, CliError> {
     ebb_fuse::prepare(dir).map_err(|e| match e {
         MountError::Missing(_) | MountError::NotDirectory(_) => CliError::usage(e.to_string()),
@@ -63,9 +64,10 @@ pub(crate) fn prepare(dir: &Path) -> Result<PathBuf, CliError> {
     })
 }
 
-/// `ebb mount`
+/// Runs the command `ebb mount`.
 pub(crate) async fn mount(cli: &Target, args: &Mount) -> Result<(), CliError> {
-    // `Cli::completed` has moved a SOURCE to `--cluster` or `--dir`.
+    // Only DIR is left here: `Cli::completed` has moved a SOURCE argument to `--cluster` or
+    // `--dir`.
     let [dir] = args.target.as_slice() else {
         return Err(CliError::usage("ebb mount [SOURCE] DIR"));
     };
@@ -80,8 +82,8 @@ pub(crate) async fn mount(cli: &Target, args: &Mount) -> Result<(), CliError> {
         return if cli.json { Ok(()) } else { output::line(&done) };
     }
     let dir = prepare(dir)?;
-    // This call reports a wrong address or key to the user. The mount would only write it to its
-    // log.
+    // Check the cluster's address and key now, so that the user sees the error. The background
+    // process would only write the error to its log.
     find::meta(cli)?;
     spawn_mount(cli, &dir, args.source.as_deref(), &args.options).await?;
     if !cli.json {
@@ -130,7 +132,8 @@ async fn spawn_mount(
         let file = std::path::absolute(file).ok().filter(|file| file.is_file());
         command.arg(option).arg(file.ok_or_else(|| CliError::usage(why()))?);
     }
-    // The caller's directory may be on another mount, and would keep that busy.
+    // Run the mount process in `/`: the caller's working directory may be in another mount, which
+    // could then not be unmounted. A relative SOURCE still needs the working directory.
     if source.is_none_or(|source| source.starts_with('/') || !source.contains('/')) {
         command.current_dir("/");
     }
@@ -185,7 +188,7 @@ pub(crate) async fn local_mounts(cli: &Target) -> Vec<String> {
     mounts
 }
 
-/// `ebb umount`
+/// Runs the command `ebb umount`.
 pub(crate) async fn umount(args: &Umount) -> Result<(), CliError> {
     if !ebb_fuse::is_mounted(&args.target) {
         return Err(CliError::usage(format!("nothing is mounted on {}", args.target.display())));

@@ -7,7 +7,7 @@ use ebb_cli::exit::CliError;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-/// The names of the links.
+/// The names of the symbolic links under which mount(8) runs `ebb`.
 const NAMES: [&str; 2] = ["mount.ebb", "mount.fuse.ebb"];
 
 #[derive(Parser, Debug)]
@@ -44,7 +44,8 @@ pub(crate) fn is_invoked() -> bool {
     name.is_some_and(|n| NAMES.iter().any(|known| n == *known))
 }
 
-/// The command line of `ebb` for mount(8)'s arguments, or `None` if nothing is left to do.
+/// Translates the arguments from mount(8) into a command line of `ebb mount`. Returns `None` if
+/// nothing is left to do: after a remount, or with `-f`.
 pub(crate) fn command_line() -> Result<Option<Vec<OsString>>, CliError> {
     let helper = Helper::parse();
     if helper.fake {

@@ -6,7 +6,7 @@ use ebb_http::metrics::{BoxFuture, MetricSet, MetricsSource, NO_LEADER, Value};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// A mount with the option `metrics`.
+/// The source of the Prometheus metrics of a mount that has the option `metrics`.
 pub(crate) struct MountMetrics {
     pub(crate) fs: FileSystem,
     pub(crate) meter: Arc<Meter>,

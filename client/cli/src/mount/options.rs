@@ -16,26 +16,26 @@ pub(crate) struct MountOptions {
     pub metrics: Option<SocketAddr>,
 }
 
-/// An option's name, and the change that it makes.
+/// A mount option's name, and the function that applies the option.
 type KnownOption = (&'static str, fn(&mut MountOptions));
 
-/// All known options.
+/// All options that `ebb mount -o` accepts.
 const KNOWN_OPTIONS: [KnownOption; 15] = [
     ("ro", |o| o.read_only = true),
     ("rw", |o| o.read_only = false),
     ("allow_other", |o| o.allow_other = true),
     ("local_locks", |o| o.local_locks = true),
-    // `Cli::completed` has moved these two to the global options. They are listed only so that the
-    // error for an unknown option names them.
+    // `Cli::completed` has already turned `token_file` and `key_file` into global options. They are
+    // listed only so that the error for an unknown option names them.
     ("token_file=FILE", |_| {}),
     ("key_file=FILE", |_| {}),
     // `MountOptions::parse` handles this option, because it has a value.
     ("metrics=IP:PORT", |_| {}),
-    // Every mount has these three.
+    // Accepted without effect: every mount is `nosuid`, `nodev` and `noatime` anyway.
     ("nosuid", |_| {}),
     ("nodev", |_| {}),
     ("noatime", |_| {}),
-    // Ignored; mount(8) and systemd use them.
+    // Accepted without effect: these options are meant for mount(8) and systemd.
     ("defaults", |_| {}),
     ("_netdev", |_| {}),
     ("nofail", |_| {}),

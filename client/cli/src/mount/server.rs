@@ -1,4 +1,5 @@
-//! The two processes of `ebb mount --foreground`: the supervisor, and the server that it starts.
+//! The two processes of `ebb mount --foreground`: the FUSE server, and the supervisor that starts
+//! and restarts the FUSE server.
 
 use super::metrics::MountMetrics;
 use super::options::MountOptions;
@@ -17,21 +18,24 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// How long a new program tries to reach the cluster, before an upgrade.
+/// How long the new executable tries to reach the cluster in `ebb mount --upgrade`, before the
+/// upgrade is refused.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How far a mount reads ahead in one file. Each MiB of a cold file has its own connection to S3.
+/// Number of bytes that a mount reads ahead in one file. For a file that is not cached, each MiB is
+/// fetched over its own connection to S3.
 const READ_WINDOW_BYTES: u64 = 16 << 20;
 
-/// The settings that a server leaves with the supervisor, for the next server. The files from which
-/// the first server read them may be gone by then.
+/// The settings that a FUSE server stores with the mount's supervisor, for the server that replaces
+/// it after a crash or an upgrade. The files from which the first server read the settings may be
+/// gone by then.
 #[derive(Serialize, Deserialize)]
 struct SavedSettings {
     mount_point: OsString,
     addresses: Vec<String>,
-    /// `None`: the mount has a token.
+    /// The cluster key in hexadecimal. `None`: the mount uses a token instead.
     key: Option<String>,
-    /// The token as this server has read it, in case the next server can't read the token's file.
+    /// The user's token, in case the next FUSE server can't read the token's file.
     #[serde(default)]
     token: Option<String>,
 }
@@ -56,7 +60,8 @@ fn cluster(
             let file = cli.token_file.as_ref().and_then(|file| std::path::absolute(file).ok());
             Credential::Token { token, file }.renewed()
         }
-        // An older program has saved the settings, without the token.
+        // An older version of `ebb` saved these settings without the token, so read the token
+        // again.
         (None, None) => {
             find::token(cli)?.ok_or_else(|| CliError::no_cluster("the mount's token is gone"))?
         }
@@ -75,7 +80,8 @@ pub(crate) fn exec_supervisor(fds: &[i32]) -> CliError {
     ))
 }
 
-/// Runs the supervisor. It logs only warnings and errors, whatever `EBB_LOG` says.
+/// Runs the mount's supervisor process, which logs only warnings and errors, whatever `EBB_LOG`
+/// says.
 pub(crate) fn supervise_mount() -> ExitCode {
     let (is_json, _) = log::parse_setting(&std::env::var("EBB_LOG").unwrap_or_default());
     let lines = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_ansi(false);
@@ -86,13 +92,13 @@ pub(crate) fn supervise_mount() -> ExitCode {
         lines.init()
     }
     match ebb_fuse::supervise() {
-        // A server has printed its own error.
+        // Only pass on the FUSE server's exit code: that server has already printed its error.
         Ok(code) => code.into(),
         Err(e) => ebb_cli::exit::code_of(Err(CliError::new(e.to_string()))),
     }
 }
 
-/// Runs the server, until the file system is unmounted or a signal comes.
+/// Runs the mount's FUSE server, until the file system is unmounted or a stop signal arrives.
 pub(crate) async fn serve(
     cli: &Target,
     dir: &Path,
@@ -119,14 +125,14 @@ pub(crate) async fn serve(
     let (addresses, credential) = cluster(cli, saved.as_ref())?;
     let MountOptions { read_only, allow_other, local_locks, metrics } = options;
     let mut config = MountConfig::new(&dir);
-    // The source stays as the user wrote it, because mount(8) recognises a mounted file system by
-    // it.
+    // Put SOURCE into the mount table exactly as the user wrote it, because mount(8) compares that
+    // text to recognise a file system that is already mounted.
     config.source = source.map_or_else(|| addresses.join(","), str::to_owned);
     (config.read_only, config.local_locks) = (read_only, local_locks);
     config.allow_other |= allow_other;
     let monitor = match Monitor::open("mount", metrics).await {
-        // The previous server may keep the port until its last thread has ended. Then
-        // `serve_metrics` opens the port later.
+        // The previous FUSE server may keep the metrics port until its last thread has ended. That
+        // is no error: `serve_metrics` opens the port later.
         Err(_) if saved.is_some() => None,
         opened => Some(opened.map_err(|e| CliError::usage(e.to_string()))?),
     };

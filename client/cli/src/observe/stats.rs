@@ -12,12 +12,13 @@ use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// The kernel closes a program's files after its end. The stats are final when they have not
-/// changed for this time, or after [`SETTLE_MAX`].
+/// A mount's stats are taken as final when they have not changed for this long after the measured
+/// command ended, or after [`SETTLE_MAX`]. The wait is needed because the kernel closes a program's
+/// files after the program's exit.
 const SETTLED_AFTER: Duration = Duration::from_millis(20);
 const SETTLE_MAX: Duration = Duration::from_millis(200);
 
-/// `ebb stats`
+/// The command-line arguments of `ebb stats`.
 #[derive(clap::Args, Debug)]
 pub(crate) struct Stats {
     /// The mount point, or a path below it
@@ -34,7 +35,7 @@ pub(crate) struct Stats {
     command: Vec<OsString>,
 }
 
-/// `ebb stats`
+/// Runs the command `ebb stats`.
 pub(crate) async fn stats(cli: &Target, args: &Stats) -> Result<(), CliError> {
     let mount = mount_point(&args.mount)?;
     let first = read(&mount)?;
@@ -52,8 +53,8 @@ pub(crate) async fn stats(cli: &Target, args: &Stats) -> Result<(), CliError> {
 /// The mount point of the Ebbtide mount that contains `path`.
 fn mount_point(path: &Path) -> Result<PathBuf, CliError> {
     let mounts = ebb_fuse::mounts();
-    // A mount point is recognised without a stat of the path, which would count as a call, and
-    // would wait if the cluster doesn't answer.
+    // First compare `path` with the mount table, without a stat: a stat would be counted in the
+    // mount's stats, and would hang if the cluster doesn't answer.
     if let Some(point) = std::path::absolute(path).ok().filter(|path| mounts.contains(path)) {
         return Ok(point);
     }
@@ -85,7 +86,8 @@ fn read(mount: &Path) -> Result<MountStats, CliError> {
     })
 }
 
-/// Reads the stats again. Fails if another process serves the mount by now.
+/// Reads a mount's stats. Fails if the mount is now served by another process than when `earlier`
+/// was read, because the counters have then restarted.
 fn read_again(mount: &Path, earlier: &MountStats) -> Result<MountStats, CliError> {
     let now = read(mount)?;
     if now.pid != earlier.pid {
@@ -94,7 +96,7 @@ fn read_again(mount: &Path, earlier: &MountStats) -> Result<MountStats, CliError
     Ok(now)
 }
 
-/// Prints after each period, until a signal ends the process.
+/// Prints the mount's stats once per `period`, until a signal ends the process.
 async fn live(
     cli: &Target,
     mount: &Path,
@@ -105,7 +107,8 @@ async fn live(
     let mut last_period = MountStats::default();
     loop {
         if is_screen {
-            // Moves to the top, clears the rest of each line, and clears the lines below.
+            // Redraw in place: the escape sequences move the cursor to the top, clear the rest of
+            // each line, and clear the lines below.
             let text = table(mount, "since it was mounted; Ctrl-C ends", &last, Some(&last_period));
             let text = output::harmless(&text).replace('\n', "\x1b[K\n");
             writeln!(std::io::stdout(), "\x1b[H{text}\x1b[J")
@@ -134,7 +137,8 @@ async fn measure_command(
     let mut signals = Signals::catch(&[Signal::SIGTERM, Signal::SIGHUP, Signal::SIGINT])?;
     let mut child = tokio::process::Command::new(&command[0]);
     if cli.json {
-        // Standard output has only the stats.
+        // Send the command's output to standard error, so that standard output has only the JSON
+        // stats.
         child.stdout(std::io::stderr());
     }
     let mut child = child.args(&command[1..]).spawn().map_err(failed)?;
@@ -143,7 +147,8 @@ async fn measure_command(
             ended = child.wait() => break ended.map_err(failed)?,
             signal = signals.next() => signal,
         };
-        // The terminal has sent SIGINT to the command, too.
+        // Forward the signal to the child, except SIGINT: the terminal has already sent that to the
+        // child.
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
         if let Some(pid) = pid.filter(|_| signal != Signal::SIGINT) {
             let _ = kill(nix::unistd::Pid::from_raw(pid), signal);
@@ -162,8 +167,8 @@ async fn measure_command(
     }
 }
 
-/// The stats after a command's last calls have arrived. Their elapsed time is that of the command's
-/// end.
+/// Waits until the last FUSE calls of a finished command have arrived, and returns the mount's
+/// stats. The elapsed time in the result excludes this wait.
 async fn settled_stats(mount: &Path, before: &MountStats) -> Result<MountStats, CliError> {
     let (mut last, begun) = (read_again(mount, before)?, Instant::now());
     loop {
@@ -176,7 +181,7 @@ async fn settled_stats(mount: &Path, before: &MountStats) -> Result<MountStats, 
     }
 }
 
-/// "35 µs", "1.2 ms", "4.0 s"
+/// Formats a duration in microseconds for people, such as "35 µs", "1.2 ms" or "4.0 s".
 fn time(us: u64) -> String {
     match us {
         0..1_000 => format!("{us} µs"),
@@ -189,12 +194,13 @@ fn mean(total_us: u64, count: u64) -> String {
     total_us.checked_div(count).map_or("-".into(), time)
 }
 
-/// "98 % of 1200 reads"
+/// Formats a cache hit rate, such as "98 % of 1200 reads".
 fn hit_rate(hits: u64, all: u64, of: &str) -> String {
     (hits * 100).checked_div(all).map_or(format!("no {of}"), |n| format!("{n} % of {all} {of}"))
 }
 
-/// The stats as text. With `last_period`, the rates are those of that period.
+/// Formats a mount's stats as a text table. The rates per second come from `last_period` if it is
+/// given, and else from `stats`.
 fn table(mount: &Path, when: &str, stats: &MountStats, last_period: Option<&MountStats>) -> String {
     let rate_source = last_period.unwrap_or(stats);
     let rate = |count: u64| (count * 1_000 / rate_source.elapsed_ms.max(1)).to_string();

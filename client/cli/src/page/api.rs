@@ -1,4 +1,5 @@
-//! The requests below `/api/`. Their arguments are in the query; no request has a body.
+//! Handles the web page's requests below `/api/`. Their arguments are in the URL's query; no
+//! request has a body.
 
 use super::callers::Caller;
 use super::{Refusal, StatusCode};
@@ -12,7 +13,8 @@ use ebb_metaplane_protocol::admin::Sizing;
 use hyper::Method;
 use serde::Serialize;
 
-/// The period of the bill: the default of `ebb usage`.
+/// The period in seconds that the web page's usage bill covers. It equals the default of `ebb
+/// usage`.
 const BILL_PERIOD_S: u64 = 30 * 86_400;
 
 fn bad_request(why: impl Into<String>) -> Refusal {
@@ -24,7 +26,7 @@ fn json(value: &impl Serialize) -> Result<String, Refusal> {
         .map_err(|e| Refusal(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
 }
 
-/// Returns the JSON of the reply.
+/// Handles the request `/api/NAME?QUERY`, and returns the body of the reply as JSON.
 pub(super) async fn answer(
     caller: &Caller,
     layout: Option<&Layout>,

@@ -1,7 +1,8 @@
-//! Finds the caller of a request from its token, and keeps the connections to the leader (R130).
+//! Authenticates a web request by its token, and caches each user's connections to the metadata
+//! leader (R130).
 //!
-//! The page verifies a token's secret itself, so an unauthenticated peer causes no call to the
-//! leader. The leader decides what the token may do.
+//! The web server verifies a token's secret itself, so an unauthenticated peer causes no call to
+//! the leader. The leader decides what the token may do.
 
 use super::{Refusal, StatusCode};
 use crate::observe::watch::Watcher;
@@ -16,9 +17,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The most requests of one user that are in progress.
+/// Maximum number of concurrent web requests of one user.
 const REQUESTS_MAX: usize = 32;
-/// The most tokens of one user that keep a connection to the leader.
+/// Maximum number of one user's tokens for which a connection to the metadata leader is kept open.
 const TOKENS_MAX: usize = 4;
 /// A user's connections are closed after this time without a request.
 const IDLE: Duration = Duration::from_secs(60);
@@ -33,16 +34,18 @@ struct UserConnections {
 
 pub(super) struct Callers {
     key: ClusterKey,
-    /// The client for page tokens, which uses the cluster key. It connects at its first call.
+    /// The metadata client for an operator's link, whose token only this web server accepts. The
+    /// client uses the cluster key, and connects at its first call.
     operator: MetaClient,
-    /// Keyed by name and epoch, so that a revoked token can't use up the limits of its user's next
-    /// token.
+    /// Each user's connections, keyed by the user's name and token epoch (which a revocation
+    /// changes). So a revoked token can't use up the limits of the user's new tokens.
     users: Mutex<HashMap<(String, u64), UserConnections>>,
 }
 
 pub(super) struct Caller {
     pub(super) watcher: Watcher,
-    /// False for a page token that was narrowed to reading. The leader checks all other tokens.
+    /// Whether the caller may flush, warm, evict and scale. False only for an operator's link that
+    /// was made read-only; for all other tokens the metadata leader checks the rights.
     pub(super) may_act: bool,
 }
 
@@ -56,13 +59,15 @@ impl Callers {
         Self { key, operator, users: Mutex::default() }
     }
 
-    /// The token of a header `Authorization`, if this cluster has made it and it has not ended.
+    /// Returns the token in an `Authorization` header. Fails unless this cluster issued the token
+    /// and the token has not expired.
     pub(super) fn verify_token(&self, header: Option<&str>) -> Result<Token, Refusal> {
         let text = header.and_then(|header| header.strip_prefix("Bearer "));
         let text = text
             .ok_or_else(|| unauthorized("this needs a token: `ebb page` prints a link with one"))?;
         let token = Token::of_text(text).map_err(|e| unauthorized(e.to_string()))?;
-        // Compares MACs of both secrets, in constant time.
+        // Compare the expected secret with the token's secret through their MACs, so that the
+        // comparison takes constant time.
         let mac = self.key.sign(&[b"ebb-page", &token.claims().secret(&self.key)]);
         if !self.key.verify(&[b"ebb-page", &token.secret()], &mac) {
             return Err(unauthorized("the token is not one of this cluster"));
@@ -73,7 +78,8 @@ impl Callers {
         Ok(token)
     }
 
-    /// Takes a permit for one request of the token's user, and returns it with the token's client.
+    /// Counts a request against the user's limit of concurrent requests. Returns the permit, and a
+    /// metadata client that has the token's rights.
     fn admit(&self, token: &Token) -> Result<(OwnedSemaphorePermit, MetaClient), Refusal> {
         let claims = token.claims();
         let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
@@ -108,7 +114,8 @@ impl Callers {
         Ok((permit, client))
     }
 
-    /// The caller for a token that [`Self::verify_token`] has returned.
+    /// Admits a request, and fetches the rights of its token, which [`Self::verify_token`] must
+    /// have verified.
     pub(super) async fn caller(&self, token: Token) -> Result<Caller, Refusal> {
         let claims = token.claims();
         let user = Some(claims.user.as_str()).filter(|_| !is_page_token(claims));

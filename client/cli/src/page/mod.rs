@@ -27,11 +27,11 @@ use s3s::{Body, HttpResponse};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-/// The most connections of browsers.
+/// Maximum number of concurrent connections to the web page's port.
 const CONNECTIONS_MAX: usize = 256;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
-/// The page's files: path, type and text.
+/// The web page's static files: URL path, content type and content.
 const FILES: [(&str, &str, &str); 7] = [
     ("/", "text/html; charset=utf-8", include_str!("assets/index.html")),
     ("/page.css", "text/css; charset=utf-8", include_str!("assets/page.css")),
@@ -42,7 +42,8 @@ const FILES: [(&str, &str, &str); 7] = [
     ("/files.js", SCRIPT, include_str!("assets/files.js")),
 ];
 
-/// The headers of each reply. With Trusted Types a browser refuses to parse any text as HTML.
+/// The security headers that are added to each reply. With the Trusted Types policy, a browser
+/// refuses to parse any string as HTML.
 const HEADERS: [(&str, &str); 6] = [
     (
         "content-security-policy",
@@ -90,7 +91,8 @@ fn check_site(headers: &HeaderMap, hosts: &[String], is_api: bool) -> Result<(),
         return Err(Refusal(StatusCode::FORBIDDEN, why.into()));
     }
     let is_foreign = |origin: &str| origin.split_once("://").is_none_or(|(_, rest)| rest != host);
-    // A link on another site may lead to the page itself.
+    // Check `Sec-Fetch-Site` only for API requests, because a link on another site may legitimately
+    // lead to the web page itself.
     let site = text("sec-fetch-site").filter(|_| is_api);
     if text("origin").is_some_and(is_foreign)
         || !matches!(site, None | Some("same-origin" | "none"))
@@ -108,7 +110,7 @@ struct Page {
 }
 
 impl Page {
-    /// The type and the body of the reply.
+    /// Handles an HTTP request, and returns the content type and the body of the reply.
     async fn answer(&self, request: &Parts) -> Result<(&'static str, String), Refusal> {
         let path = request.uri.path();
         let name = path.strip_prefix("/api/");
@@ -121,8 +123,8 @@ impl Page {
         };
         let token = request.headers.get(header::AUTHORIZATION).and_then(|v| v.to_str().ok());
         let token = self.callers.verify_token(token)?;
-        // Marks the connection as authenticated before the first await. Otherwise the port could
-        // close it in a flood of unauthenticated peers.
+        // Mark the connection as authenticated before the first await. Otherwise the listener,
+        // which closes unauthenticated connections when it is flooded, could close this connection.
         if let Some(OnProof(proved)) = request.extensions.get() {
             proved();
         }
@@ -151,7 +153,8 @@ impl Page {
     }
 }
 
-/// Serves the page beside a gateway, if its configuration has one. Returns the page's address.
+/// Starts serving the web page in a gateway's process, if `config` has an address for the page.
+/// Returns the address that was bound.
 pub(crate) fn start(
     server: &mut Server,
     config: GatewayConfig,
@@ -164,8 +167,8 @@ pub(crate) fn start(
         let page = Arc::new(Page { callers, hosts: config.page_hosts, layout });
         Box::new(move |request| {
             let page = Arc::clone(&page);
-            // The request runs as a task: if the browser leaves, the leader still works on it, so
-            // it must keep its permit.
+            // Run the request as a separate task, so that it keeps counting against the user's
+            // limit if the browser disconnects: the metadata leader still works on the request.
             let reply = tokio::spawn(async move { page.reply(request.into_parts().0).await });
             Box::pin(async move { reply.await.map_err(|e| s3s::HttpError::new(Box::new(e))) })
         })

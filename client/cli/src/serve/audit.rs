@@ -1,6 +1,6 @@
 //! Writes a server's audit trail: a JSON object on each line (docs/change/PROTOCOL.md, R125).
 //!
-//! Logins and operators' calls have a file of their own, so that no flood of other lines rotates
+//! Logins and operators' calls go to a separate file, so that a flood of other lines can't rotate
 //! them away. No request waits for its line to be written: if the queue is full, the line is
 //! dropped and counted, and the file's next line reports the count.
 
@@ -16,13 +16,13 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tracing::field::{Field, Visit};
 
-/// The most lines in the queue of one file.
+/// Maximum number of lines that wait to be written to one audit file. Further lines are dropped.
 const WAITING_MAX: usize = 16_384;
-/// The most bytes of one value. A longer value is truncated.
+/// Maximum number of bytes of one field's value in an audit line. A longer value is truncated.
 const VALUE_BYTES_MAX: usize = 2_048;
-/// Size of a file at which a new one begins.
+/// Maximum size of an audit file in bytes. At this size the file is rotated.
 const FILE_BYTES_MAX: u64 = 64 << 20;
-/// Pause after each write, so that the next write has many lines.
+/// Pause after each write to an audit file, so that lines accumulate and are written in batches.
 const BATCH_PAUSE: Duration = Duration::from_millis(20);
 
 /// Whether events of this target belong to the audit trail.
@@ -51,7 +51,7 @@ type Line = (OffsetDateTime, Fields);
 
 /// One file of the audit trail. The file and its writer thread are created with the first line.
 struct Trail {
-    /// `None`: standard error.
+    /// The path of the audit file. `None`: the lines go to standard error.
     path: Option<PathBuf>,
     lines: OnceLock<SyncSender<Line>>,
     lost: Arc<AtomicU64>,
@@ -99,7 +99,8 @@ fn write_all(path: Option<&Path>, waiting: &Receiver<Line>, lost: &AtomicU64) {
     }
 }
 
-/// Appends all lines, or none.
+/// Appends `text` to the audit file, after rotating the file if it is full. A failed write is
+/// truncated away, so that no partial line remains.
 fn append(path: &Path, text: &[u8]) -> std::io::Result<()> {
     if path.metadata().is_ok_and(|file| file.len() >= FILE_BYTES_MAX) {
         ebb_cli::log::rotate(path)?;
@@ -116,8 +117,8 @@ pub(crate) struct Audit {
 }
 
 impl Audit {
-    /// The files are NAME.audit.jsonl and NAME.admin.jsonl beside the log NAME.log, or in
-    /// `EBB_AUDIT_DIR`. Without either the lines go to standard error.
+    /// Creates the audit layer. It writes NAME.audit.jsonl and NAME.admin.jsonl, in `EBB_AUDIT_DIR`
+    /// or else beside the log file NAME.log. If there is neither, the lines go to standard error.
     pub(crate) fn beside(log: Option<&Path>, server: &str) -> Self {
         let dir = std::env::var_os("EBB_AUDIT_DIR").filter(|dir| !dir.is_empty());
         let name = log.and_then(Path::file_name).unwrap_or(server.as_ref());

@@ -10,11 +10,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// The pause before the controller tries a port again that is in use.
+/// Pause before the controller tries again to bind a metrics port that is in use.
 const BIND_PAUSE: Duration = Duration::from_secs(1);
 
-/// Serves the controller's metrics, and retries while their port is in use. The controller must run
-/// without the port, too, because nothing else restarts the servers.
+/// Serves the controller's metrics, and retries while the metrics port is in use. A busy port must
+/// not stop the controller, because nothing else restarts the servers.
 pub(crate) async fn serve_controller_metrics(layout: Layout) {
     let Some(address) = layout.load().ok().and_then(|config| config.metrics_address()) else {
         return;
@@ -40,7 +40,8 @@ struct ControllerMetrics {
 }
 
 impl ControllerMetrics {
-    /// A client of the voters that the controller has published.
+    /// Returns a client of the metadata servers, at the addresses that the controller has last
+    /// written to the cluster's directory.
     fn leader(&self) -> Option<LeaderClient> {
         let addresses = self.layout.load_endpoints().ok()?.meta;
         let mut leader = self.leader.lock().unwrap_or_else(PoisonError::into_inner);
@@ -51,7 +52,8 @@ impl ControllerMetrics {
         leader.clone()
     }
 
-    /// The name and the port of each server that has written its ready file.
+    /// Returns the name and the metrics address of each local server, from the `.ready` file that a
+    /// server writes once it serves.
     fn servers(&self) -> Vec<(String, SocketAddr)> {
         let files = std::fs::read_dir(self.layout.run("")).into_iter().flatten().flatten();
         let server = |file: std::fs::DirEntry| {
@@ -86,8 +88,9 @@ impl MetricsSource for ControllerMetrics {
         })
     }
 
-    /// Only the controller's target has the cluster's metrics, so each series exists once. The
-    /// label `instance` is the process's name, because a server's port changes with each start.
+    /// Returns the scrape targets for Prometheus's service discovery, as JSON. Only the
+    /// controller's target includes the cluster-wide metrics, so each series exists once. The label
+    /// `instance` is the process's name, because a server's port changes with each start.
     fn targets(&self, host: Option<&str>) -> Option<String> {
         let controller = ("controller".to_owned(), self.layout.load().ok()?.metrics_address()?);
         let target = |(name, address): (String, SocketAddr)| {
@@ -104,7 +107,7 @@ impl MetricsSource for ControllerMetrics {
     }
 }
 
-/// The embedded S3 server, which is ready as soon as it serves.
+/// The source of the embedded S3 server's metrics. That server always reports itself as ready.
 pub(crate) struct S3Metrics(pub(crate) Arc<Replies>);
 
 impl MetricsSource for S3Metrics {

@@ -25,7 +25,7 @@ use panics::AfterPanic;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// `ebb serve`
+/// The command-line arguments of `ebb serve`.
 #[derive(Args, Debug)]
 pub(crate) struct Serve {
     /// Which server
@@ -33,7 +33,7 @@ pub(crate) struct Serve {
     pub subcommand: ServerKind,
 }
 
-/// A server.
+/// The subcommands of `ebb serve`: which kind of server to run.
 #[derive(Subcommand, Debug)]
 pub(crate) enum ServerKind {
     /// The embedded S3 server
@@ -51,7 +51,7 @@ pub(crate) enum ServerKind {
     },
 }
 
-/// A server's configuration.
+/// The argument that names a server's configuration file.
 #[derive(Args, Debug)]
 pub(crate) struct ConfigFile {
     /// TOML file
@@ -66,7 +66,8 @@ pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
         ServerKind::Gateway(_) => AfterPanic::AbortUnlessInS3s,
         _ => AfterPanic::Abort,
     });
-    // The kernel names a process after its file, and that may have been /proc/self/exe.
+    // Set the name that `ps` shows. The kernel names a process after its executable, which would be
+    // "exe" if the server was started as /proc/self/exe.
     let _ = nix::sys::prctl::set_name(c"ebb");
     raise_open_files_limit();
     let seed = getrandom::u64().map_err(|e| CliError::new(format!("no random bytes: {e}")))?;
@@ -100,7 +101,8 @@ pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
             }
             let result = ebb_dataplane::run(config, stop_or_exit()?).await;
             if let Err(NodeError::Heartbeat(why @ HeartbeatError::Superseded)) = result {
-                // This is the normal end of a replaced node, and must not cause a restart.
+                // Exit with success: this is the normal end of a data node that another process has
+                // replaced, and an error would cause a restart.
                 tracing::info!(%why, "another process has replaced this node, which ends now");
                 return Ok(());
             }
@@ -120,7 +122,7 @@ pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
     }
 }
 
-/// Gives the errors of a metadata server their exit codes.
+/// Converts a metadata server's error to a [`CliError`] with the matching exit code.
 fn meta_error(e: ebb_metaplane::MetaError) -> CliError {
     use ebb_metaplane::MetaError;
     let text = e.to_string();
@@ -134,10 +136,11 @@ fn meta_error(e: ebb_metaplane::MetaError) -> CliError {
     }
 }
 
-/// Writes the error of a failed start beside the ready file, where `ebb up` looks for it.
+/// If `result` is an error, writes it to a `.failed` file beside the server's ready file (`ready`),
+/// where `ebb up` looks for it. Returns `result` unchanged.
 fn record_failure(ready: Option<PathBuf>, result: Result<(), CliError>) -> Result<(), CliError> {
     if let (Some(ready), Err(e)) = (ready, &result) {
-        // Atomically, because `ebb up` reads the file as soon as it exists.
+        // Write the file atomically, because `ebb up` reads the file as soon as it exists.
         let report = format!("{}\n{e}", e.code());
         let _ = write_atomically(&ready.with_extension("failed"), report.as_bytes());
     }
@@ -187,7 +190,8 @@ fn with_variables(text: &str, variable: impl Fn(&str) -> Option<String>) -> Resu
     Ok(done)
 }
 
-/// Like [`stop`], but a second signal ends the process at once. That loses no acknowledged write.
+/// Returns a future that completes at the first SIGTERM or SIGINT. A second signal ends the process
+/// at once, which loses no acknowledged write.
 fn stop_or_exit() -> Result<impl Future<Output = ()> + Send + 'static, CliError> {
     let first = stop()?;
     Ok(async {

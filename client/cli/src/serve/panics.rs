@@ -1,6 +1,6 @@
-//! A panic ends the whole server process. Otherwise other tasks could wait for ever for the task
-//! that panicked. The controller or systemd then restarts the process. Nothing restarts the
-//! controller, so it restarts itself; it has no state.
+//! Makes a panic end the whole server process. Otherwise other tasks could wait for ever for the
+//! task that panicked. The controller or systemd then restarts the process. Nothing supervises the
+//! controller, so the controller, which has no state, restarts itself.
 
 use ebb_controller::program;
 use std::io::Write;
@@ -17,8 +17,9 @@ pub(crate) enum AfterPanic {
     Abort,
     /// The process executes its program again, and keeps its pid.
     Restart,
-    /// Like `Abort`, but a panic in s3s ends only its connection. s3s parses the bytes of
-    /// unauthenticated peers, who must not be able to end a gateway with all its uploads.
+    /// The process ends, unless the panic is in s3s, the library that parses S3 requests: that ends
+    /// only the connection. s3s parses the bytes of unauthenticated peers, who must not be able to
+    /// crash a gateway and lose all its uploads.
     AbortUnlessInS3s,
 }
 

@@ -8,11 +8,11 @@ use nix::sys::stat::{Mode, umask};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
-/// Mode bits of the group and of others.
+/// The Unix permission bits for a file's group and for all other users.
 const GROUP_AND_OTHERS: u32 = 0o077;
-/// Mode bits of others.
+/// The Unix permission bits for users who are neither a file's owner nor in its group.
 const OTHERS: u32 = 0o007;
-/// First parts of the names that metadata servers and data nodes use in their directories.
+/// The prefixes of the file names that metadata servers and data nodes create in their directories.
 const SERVER_FILE_PREFIXES: &[&str] = &[
     "building.",
     "incoming.",
@@ -26,19 +26,21 @@ const SERVER_FILE_PREFIXES: &[&str] = &[
     "voter.",
 ];
 
-/// From now on only the owner can open files that this process makes.
+/// Sets the process's umask, so that only the owner can open the files that this process creates
+/// from now on.
 pub(crate) fn set_private_umask() {
     umask(Mode::from_bits_truncate(GROUP_AND_OTHERS));
 }
 
-/// Removes the rights of others from a directory that only Ebbtide uses. A missing directory gets
-/// the right mode from the umask when it is made.
+/// Removes all permissions of the group and of other users from a directory that only Ebbtide uses.
+/// A missing directory is no error: the umask gives it the right mode when it is created.
 pub(crate) fn restrict_dir(dir: &Path) -> Result<(), CliError> {
     clear_mode_bits(dir, GROUP_AND_OTHERS)
 }
 
-/// Removes the rights of others from the directory of a metadata server or a data node. If it also
-/// contains files of other programs, only Ebbtide's files in it are changed.
+/// Removes all permissions of the group and of other users from the directory of a metadata server
+/// or a data node. If the directory also contains files of other programs, only Ebbtide's files in
+/// it are changed.
 pub(crate) fn restrict_server_dir(dir: &Path) -> Result<(), CliError> {
     let failed = |e: std::io::Error| CliError::new(format!("{}: {e}", dir.display()));
     let entries = match std::fs::read_dir(dir) {
@@ -60,8 +62,8 @@ pub(crate) fn restrict_server_dir(dir: &Path) -> Result<(), CliError> {
     if is_shared { Ok(()) } else { restrict_dir(dir) }
 }
 
-/// Removes the rights of others from a file with a secret that the user wrote for a server. Its
-/// group may keep its rights.
+/// Removes the permissions of other users from a key file or a configuration file that the operator
+/// wrote for a server. The file's group keeps its permissions.
 pub(crate) fn restrict_secret(file: &Path) -> Result<(), CliError> {
     clear_mode_bits(file, OTHERS)
 }
@@ -75,10 +77,11 @@ fn clear_mode_bits(path: &Path, bits: u32) -> Result<(), CliError> {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode & !bits))
     };
     match change() {
-        // The file isn't made yet, or was a temporary file of a server that is just ending.
+        // A missing file is no error: it isn't created yet, or was a temporary file of a server
+        // that is just exiting.
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        // The file may be a Secret of Kubernetes, or the root of a volume. Only its owner could
-        // change its mode.
+        // Only warn if the mode can't be changed. The path may be a Kubernetes Secret, or the top
+        // directory of a mounted volume, which belongs to another user.
         Err(e) if path.exists() => {
             let path = path.display();
             tracing::warn!(error = %e, "other users can read {path}, and its mode can't be changed");

@@ -1,5 +1,5 @@
-//! `ebb env`: the variables by which S3 tools find the gateway, or the bucket itself. And
-//! `ebb login`, which gets a token from a gateway.
+//! `ebb env` prints the environment variables with which S3 tools reach the gateway, or the bucket
+//! itself. `ebb login` gets a token from a gateway.
 
 use clap::Args;
 use ebb_cli::exit::CliError;
@@ -10,7 +10,7 @@ use ebb_controller::layout::write_atomically;
 use ebb_gateway::S3Key;
 use std::path::PathBuf;
 
-/// `ebb env`
+/// The command-line arguments of `ebb env`.
 #[derive(Args, Debug)]
 pub(crate) struct Env {
     /// Print the variables of the bucket itself, which gets each change only at its flush
@@ -21,7 +21,7 @@ pub(crate) struct Env {
     gateway: Option<String>,
 }
 
-/// `ebb login`
+/// The command-line arguments of `ebb login`.
 #[derive(Args, Debug)]
 pub(crate) struct Login {
     /// A gateway that trusts the provider
@@ -34,7 +34,7 @@ pub(crate) struct Login {
 
 type Variables = Vec<(&'static str, String)>;
 
-/// `ebb env`
+/// Runs the command `ebb env`.
 pub(crate) fn env(cli: &Target, args: &Env) -> Result<(), CliError> {
     let url = args.gateway.as_deref();
     let layout = find::layout(cli)?;
@@ -88,17 +88,18 @@ fn gateway(cli: &Target, layout: &Layout, url: Option<&str>) -> Result<Variables
     else {
         return Err(CliError::usage("--gateway is http://HOST:PORT or https://HOST:PORT"));
     };
-    // DuckDB puts the bucket in front of the host's name, and no variable changes that. So it needs
-    // a name, not an IP address.
+    // Give DuckDB `localhost` instead of 127.0.0.1: DuckDB prepends the bucket to the host name
+    // (virtual-hosted style), which fails for an IP address, and no variable changes that.
     let duckdb_endpoint =
         host.strip_prefix("127.0.0.1:").map_or(host.into(), |port| format!("localhost:{port}"));
     let tool_variables = [
         ("AWS_DEFAULT_REGION", "us-east-1"),
-        // For the crate object_store, and so for polars and obstore.
+        // The crate object_store, which polars and obstore use, refuses plain HTTP without this
+        // variable.
         ("AWS_ALLOW_HTTP", "true"),
         ("DUCKDB_S3_ENDPOINT", &duckdb_endpoint),
         ("DUCKDB_S3_USE_SSL", if scheme == "http" { "false" } else { "true" }),
-        // The remote `ebb:` of rclone.
+        // These variables define an rclone remote with the name `ebb:`.
         ("RCLONE_CONFIG_EBB_TYPE", "s3"),
         ("RCLONE_CONFIG_EBB_PROVIDER", "Other"),
         ("RCLONE_CONFIG_EBB_ENV_AUTH", "true"),
@@ -108,7 +109,7 @@ fn gateway(cli: &Target, layout: &Layout, url: Option<&str>) -> Result<Variables
     Ok([endpoint(url), credentials(find::s3_key(cli, layout)?), tool_variables].concat())
 }
 
-/// `ebb login`
+/// Runs the command `ebb login`.
 pub(crate) async fn login(cli: &Target, args: &Login) -> Result<(), CliError> {
     let Login { gateway: url, jwt_file } = args;
     let file = cli.token_file.as_ref().and_then(|file| std::path::absolute(file).ok());

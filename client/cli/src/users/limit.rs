@@ -1,8 +1,8 @@
-//! Limits of quotas, as arguments and in output. `u64::MAX` stands for no limit.
+//! Parses and formats quota limits. `u64::MAX` stands for no limit.
 
 use ebb_cli::target::parse_bytes;
 
-/// `None` for the value that stands for no limit.
+/// Returns `limit`, or `None` if it is `u64::MAX`, which stands for no limit.
 pub(crate) fn if_limited(limit: u64) -> Option<u64> {
     (limit != u64::MAX).then_some(limit)
 }

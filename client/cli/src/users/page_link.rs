@@ -1,8 +1,9 @@
-//! `ebb page`: the link to the page. Its token is in the fragment, which browsers don't send.
+//! `ebb page`: prints the link to the cluster's web page. The link has a token in the URL's
+//! fragment, which browsers don't send to servers.
 //!
 //! An operator has the cluster key, and no token. So an operator's link gets a *page token*: a
-//! token of epoch 0, which no user has. Only the page accepts it, and it needs no entry in the user
-//! table (R130).
+//! token with the epoch 0, which no real user has. Only the web page accepts a page token, and it
+//! needs no entry in the user table (R130).
 
 use ebb_cli::clock::now_s;
 use ebb_cli::exit::CliError;
@@ -14,7 +15,7 @@ use ebb_dataplane_protocol::token::{Caveat, Claims, Token};
 use ebb_rpc::Credential;
 use std::net::{Ipv4Addr, SocketAddr};
 
-/// How long a page token is valid, in seconds, without `--for`.
+/// Number of seconds for which the link to the web page that `ebb up` prints is valid.
 const VALID_S: u64 = 7 * 86_400;
 
 /// Arguments of `ebb page`.
@@ -50,7 +51,8 @@ fn local_url(layout: &Layout) -> Result<String, CliError> {
              `ebb top` shows the same",
         ));
     }
-    // The gateway may have just chosen the port, and the controller stores it a moment later.
+    // Read the port from the gateway's ready file, not from the configuration: the gateway may have
+    // just chosen the port, and the controller stores it only a moment later.
     let ready = std::fs::read(layout.run("gateway.ready")).unwrap_or_default();
     let ready: serde_json::Value = serde_json::from_slice(&ready).unwrap_or_default();
     let address = ready["page"].as_str().and_then(|text| text.parse::<SocketAddr>().ok());
@@ -63,12 +65,13 @@ fn local_url(layout: &Layout) -> Result<String, CliError> {
     Ok(format!("http://{address}"))
 }
 
-/// The link that `ebb up` prints. `None`: the cluster has no page.
+/// Returns the operator's link to the web page, which `ebb up` prints. `None`: the cluster has no
+/// web page.
 pub(crate) fn operator_link(layout: &Layout) -> Option<String> {
     link(&local_url(layout).ok()?, page_token(&layout.load_key().ok()?), VALID_S).ok()
 }
 
-/// `ebb page`
+/// Runs the command `ebb page`.
 pub(crate) fn print(cli: &Target, args: &Link) -> Result<(), CliError> {
     let credential = match find::token(cli)? {
         Some(token) => token,

@@ -14,7 +14,7 @@ use ebb_metaplane_protocol::user_table::VolumeStatus;
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
 
-/// `ebb token`
+/// The subcommands of `ebb token`.
 #[derive(Subcommand, Debug)]
 pub(crate) enum TokenCommand {
     /// Print a token for a user
@@ -45,7 +45,7 @@ pub(crate) struct Caveats {
     pub seconds: Option<u64>,
 }
 
-/// `ebb token`
+/// Runs the command `ebb token`.
 pub(crate) async fn token(cli: &Target, subcommand: &TokenCommand) -> Result<(), CliError> {
     let token = match subcommand {
         TokenCommand::Create { user, caveats } => {
@@ -73,8 +73,8 @@ fn own_token(cli: &Target) -> Result<Token, CliError> {
     token.ok_or_else(|| CliError::usage("no token: set EBB_TOKEN, or use --token-file"))
 }
 
-/// A token of `user`, before the new caveats are added. Fails if that user may not use one of the
-/// volumes at `paths`.
+/// Returns the token of `user` to which the command then adds its restrictions (caveats). Fails if
+/// that user may not use one of the volumes at `paths`.
 async fn token_for(cli: &Target, user: Option<&str>, paths: &[String]) -> Result<Token, CliError> {
     let meta = find::meta(cli)?;
     let all = volumes(&meta).await?;

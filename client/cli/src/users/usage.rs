@@ -16,7 +16,7 @@ use std::time::Duration;
 /// Timeout for clearing the cache of one subtree. Its flush may take hours.
 const CLEAR_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
-/// `ebb usage`
+/// The command-line arguments of `ebb usage`.
 #[derive(Args, Debug)]
 pub(crate) struct Usage {
     /// Only the bill of this user; with a token, always that of the token's user
@@ -31,12 +31,12 @@ pub(crate) struct Usage {
     pub csv: bool,
 }
 
-/// The start of a bill.
+/// The start of the period that a usage bill covers.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Since {
-    /// Seconds before now.
+    /// The period starts this many seconds before now.
     Ago(u64),
-    /// Seconds since 1970.
+    /// The period starts at this time, in seconds since 1970.
     At(u64),
 }
 
@@ -56,7 +56,7 @@ fn parse_since(text: &str) -> Result<Since, String> {
     }
 }
 
-/// `ebb cache`
+/// The subcommands of `ebb cache`.
 #[derive(Subcommand, Debug)]
 pub(crate) enum Cache {
     /// Flush a user's volumes, compare them with the bucket, and drop their data from the nodes
@@ -67,12 +67,12 @@ pub(crate) enum Cache {
     },
 }
 
-/// Stored, cached on devices, cached in memory: in byte-seconds.
+/// Converts a usage to byte-seconds, in the order: stored, cached on devices, cached in memory.
 fn byte_seconds(used: Used) -> [f64; 3] {
     [used.stored, used.device, used.memory].map(|byte_ms| (byte_ms / 1_000) as f64)
 }
 
-/// "1.5 GiB·h", "12 MiB·s"
+/// Formats a number of byte-seconds for people, such as "1.5 GiB·h" or "12 MiB·s".
 fn amount(byte_seconds: f64) -> String {
     match byte_seconds < 3_600.0 * f64::from(1 << 30) {
         true => format!("{}·s", output::bytes(byte_seconds as u64)),
@@ -110,7 +110,8 @@ fn csv_field(text: &str) -> String {
     }
 }
 
-/// The lines of the bill from the time `since`, which is in seconds since 1970.
+/// Fetches the lines of the usage bill for the period from `since` (in seconds since 1970) until
+/// now.
 pub(crate) async fn bill(
     meta: &ebb_rpc::MetaClient,
     since: u64,
@@ -123,7 +124,7 @@ pub(crate) async fn bill(
     }
 }
 
-/// `ebb usage`
+/// Runs the command `ebb usage`.
 pub(crate) async fn usage(cli: &Target, args: &Usage) -> Result<(), CliError> {
     let lines = bill(&find::meta(cli)?, args.since.seconds_at(now_s()), args.user.clone()).await?;
     if cli.json {
@@ -153,7 +154,7 @@ pub(crate) async fn usage(cli: &Target, args: &Usage) -> Result<(), CliError> {
     Ok(())
 }
 
-/// `ebb cache`
+/// Runs the command `ebb cache`.
 pub(crate) async fn cache(cli: &Target, args: &Cache) -> Result<(), CliError> {
     let Cache::Clear { user } = args;
     let token_user = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));

@@ -11,7 +11,7 @@ use ebb_metaplane_protocol::user_table::{Change, Limits, Login, User};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
 
-/// `ebb user`
+/// The subcommands of `ebb user`.
 #[derive(Subcommand, Debug)]
 pub(crate) enum UserCommand {
     /// Add a user, or change one
@@ -50,13 +50,14 @@ fn parse_login(text: &str) -> Result<Login, String> {
     }
 }
 
-/// The default quota of files and directories for a user's jobs, from their quota of bytes. Empty
-/// files need this limit: they take no bytes, but each takes space on the metadata servers' disks.
+/// Returns the default limit on the number of files and directories in a user's jobs, derived from
+/// the user's byte quota. The byte quota alone doesn't limit empty files, each of which takes space
+/// on the metadata servers' disks.
 fn default_job_names(bytes: u64) -> u64 {
     if_limited(bytes).map_or(u64::MAX, |bytes| (bytes / (64 << 10)).clamp(10_000, 1_000_000))
 }
 
-/// `ebb user`
+/// Runs the command `ebb user`.
 pub(crate) async fn user(cli: &Target, subcommand: &UserCommand) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     let change = match subcommand {
@@ -74,8 +75,8 @@ pub(crate) async fn user(cli: &Target, subcommand: &UserCommand) -> Result<(), C
     };
     admin(&meta, AdminCall::Change(change)).await?;
     let UserCommand::Revoke { name } = subcommand else { return Ok(()) };
-    // Lists the shares of the user's volumes, because the holder of a leaked token may have made
-    // them.
+    // After a revocation, print with whom the user's volumes stay shared, because the holder of a
+    // leaked token may have shared them.
     for volume in volumes(&meta).await? {
         if volume.owner.as_ref() == Some(name) && !volume.shares.is_empty() {
             let users = Vec::from_iter(volume.shares.iter().map(|(user, _)| user.as_str()));

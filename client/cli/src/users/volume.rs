@@ -17,7 +17,7 @@ use std::time::Duration;
 /// Pause between two polls of a volume whose files are being counted.
 const POLL: Duration = Duration::from_millis(100);
 
-/// `ebb volume`
+/// The subcommands of `ebb volume`.
 #[derive(Subcommand, Debug)]
 pub(crate) enum VolumeCommand {
     /// Make a directory a volume; it is made if it doesn't exist
@@ -84,7 +84,7 @@ pub(crate) fn parse_volume(text: &str) -> Result<String, String> {
     }
 }
 
-/// `ebb volume`
+/// Runs the command `ebb volume`.
 pub(crate) async fn volume(cli: &Target, subcommand: &VolumeCommand) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     let change = match subcommand {
@@ -123,7 +123,8 @@ pub(crate) async fn volumes(meta: &MetaClient) -> Result<Vec<VolumeStatus>, CliE
     }
 }
 
-/// Makes a volume's directory and its parents. A user's token has no right to make them.
+/// Creates a volume's directory and its parents. The operator's command does this, because the
+/// token of the volume's user has no right to create them.
 async fn make_directory(cli: &Target, path: &str) -> Result<(), CliError> {
     with_fs(cli, async |fs| {
         let mut dir = ebb_client::InodeId::ROOT;

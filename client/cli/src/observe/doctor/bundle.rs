@@ -13,22 +13,24 @@ use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Bytes from the end of each log.
+/// Maximum number of bytes that a bundle includes from the end of each log file.
 const LOG_BYTES_MAX: u64 = 2 << 20;
-/// The most logs in a bundle. The newest logs are taken.
+/// Maximum number of log files in a bundle. The newest files are included.
 const LOGS_MAX: usize = 64;
 const REMOVED: &str = "[removed]";
-/// Parts of the names of settings and variables with secrets.
+/// A setting or an environment variable is treated as a secret if its name contains one of these
+/// words.
 const SECRET_NAMES: [&str; 6] =
     ["secret", "token", "password", "access_key", "credential", "signature"];
 /// The prefixes of tokens and access keys. The rest of a word after one of them is a secret.
 const SECRET_PREFIXES: [&str; 5] = ["ebb1.", "EBB1", "eyJ", "AKIA", "ASIA"];
-/// A string of this many hexadecimal digits may be a key: of a cluster, a gateway, or the embedded
-/// S3 server.
+/// Minimum length of a hexadecimal string that is redacted, because it may be the key of a cluster,
+/// a gateway, or the embedded S3 server.
 const KEY_DIGITS: usize = 40;
-/// A shorter value of a variable is no secret, whatever its name: TOKENIZERS_PARALLELISM=false.
+/// Minimum length of a value that is treated as a secret. Shorter values are harmless whatever
+/// their variable is called, as in `TOKENIZERS_PARALLELISM=false`.
 const SECRET_BYTES_MIN: usize = 8;
-/// The servers' variables in docs/run/OPERATIONS.md.
+/// The file with the environment variables of the servers' systemd units (docs/run/OPERATIONS.md).
 const UNITS_ENVIRONMENT: &str = "/etc/ebb/environment";
 
 fn is_secret(name: &str) -> bool {
@@ -36,7 +38,8 @@ fn is_secret(name: &str) -> bool {
     SECRET_NAMES.iter().any(|part| name.contains(part)) && !name.ends_with("file")
 }
 
-/// Removes the secrets from settings, and adds them to `secrets`.
+/// Replaces each secret value in a table of settings by a placeholder, and adds the value to
+/// `secrets`.
 fn take_secrets(table: &mut toml::Table, secrets: &mut Vec<String>) {
     for (name, value) in table {
         match value {
@@ -49,8 +52,8 @@ fn take_secrets(table: &mut toml::Table, secrets: &mut Vec<String>) {
     }
 }
 
-/// The ranges of `text` that are values of secret names: `name = "value"`, `name=value` or `a_name:
-/// value`.
+/// Returns the byte ranges in `text` of values whose names suggest a secret. Recognises `name =
+/// "value"`, `name=value` and `a_name: value`.
 fn named_secrets(text: &str) -> Vec<Range<usize>> {
     const QUOTES: [char; 3] = ['"', '\'', '\\'];
     let (mut found, mut done) = (Vec::new(), 0);
@@ -73,7 +76,8 @@ fn named_secrets(text: &str) -> Vec<Range<usize>> {
     found
 }
 
-/// The secrets in this shell's variables, and in the files that servers get theirs from.
+/// Collects the secrets to redact: those in this process's environment, in the AWS credential
+/// files, and in the servers' settings.
 fn known_secrets(installation: &Installation) -> Vec<String> {
     let variables = std::env::vars_os().filter(|(name, _)| is_secret(&name.to_string_lossy()));
     let mut secrets = Vec::from_iter(variables.map(|(_, v)| v.to_string_lossy().into_owned()));
@@ -124,7 +128,7 @@ fn without_secrets(text: &str, secrets: &[String]) -> String {
     clean
 }
 
-/// The whole lines at the end of a log.
+/// Reads the last [`LOG_BYTES_MAX`] bytes of a log file, without a partial first line.
 fn tail(log: &Path) -> std::io::Result<String> {
     let mut file = std::fs::File::open(log)?;
     let skipped =
@@ -135,7 +139,7 @@ fn tail(log: &Path) -> std::io::Result<String> {
     Ok(text.split_once('\n').filter(|_| skipped > 0).map_or(&*text, |(_, rest)| rest).to_owned())
 }
 
-/// Writes the bundle, as a .tar.gz that only its owner can read. It replaces no file.
+/// Writes the bundle as a .tar.gz that only its owner can read. Fails if `file` exists.
 pub(super) fn write(
     file: &Path,
     cli: &Target,
@@ -150,7 +154,8 @@ pub(super) fn write(
     texts.extend(status.map(|text| ("status.json".into(), text)));
     let name_of = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     for path in &installation.settings {
-        // A file that can't be parsed stays out: not all of its secrets can be found.
+        // Leave out a settings file that can't be parsed, because its secrets can't be found
+        // reliably.
         let table = std::fs::read_to_string(path).ok().and_then(|text| text.parse().ok());
         let Some(mut table): Option<toml::Table> = table else { continue };
         take_secrets(&mut table, &mut secrets);

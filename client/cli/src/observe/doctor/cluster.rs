@@ -1,4 +1,4 @@
-//! The doctor's checks of the bucket and of the running cluster.
+//! The checks of `ebb doctor` for the S3 bucket and for the running cluster.
 
 use super::{Findings, Installation, Level};
 use crate::cluster::local::{dead_controller_warning, local_layout};
@@ -20,8 +20,8 @@ use tokio::time::timeout;
 
 /// Timeout for all requests to the bucket together.
 const BUCKET_TIMEOUT: Duration = Duration::from_secs(30);
-/// A clock that differs more from S3's causes a warning. S3 reports its time in whole seconds, and
-/// refuses a request that is 15 minutes off.
+/// Maximum difference in seconds between this machine's clock and S3's clock that causes no
+/// warning. S3 reports its time in whole seconds, and refuses a request that is 15 minutes off.
 const CLOCK_OFF_S: u64 = 5;
 const SET_CLOCK: &str = "set the clock: `timedatectl set-ntp true`";
 const SEE_PAGE: &str = "docs/run/TROUBLESHOOTING.md has more, if this doesn't say what to do";
@@ -29,8 +29,9 @@ const SEE_OPERATIONS: &str =
     "docs/run/OPERATIONS.md says how to add metadata servers on other machines";
 const SEE_BUCKETS: &str = "docs/run/BUCKETS.md has the policy, and what each S3 server supports";
 
-/// For the beginning of a warning in the status: its check, level and advice. Only the beginning is
-/// compared, because the rest may contain any file name.
+/// Classifies the warnings in the cluster's status. Each row has the prefix of a warning's text,
+/// and the check name, severity and advice to report. Only the prefix is compared, because the rest
+/// of a warning may contain any file name.
 const WARNINGS: [(&str, &str, Level, &str); 7] = [
     ("S3 fails", "bucket", Level::Error, "check the S3 server, and the rights of the servers' key"),
     ("the S3 server lacks", "bucket", Level::Warning, SEE_BUCKETS),
@@ -41,8 +42,8 @@ const WARNINGS: [(&str, &str, Level, &str); 7] = [
     ("the disk of", "disk", Level::Warning, "`ebb doctor` on that machine times its syncs"),
 ];
 
-/// Checks credentials, rights, conditional requests and the clock. Returns false if this shell has
-/// no credentials that S3 knows.
+/// Checks the S3 bucket: credentials, permissions, conditional requests and clock skew. Returns
+/// false if this shell has no credentials that S3 accepts.
 pub(super) async fn check_bucket(installation: &Installation, findings: &mut Findings) -> bool {
     let Some(config) = &installation.bucket else {
         findings.ok("bucket", format!("not checked: {}", installation.why_no_bucket));
@@ -59,8 +60,8 @@ pub(super) async fn check_bucket(installation: &Installation, findings: &mut Fin
     let checks = async {
         match bucket.check().await {
             Ok(()) => findings.ok("credentials", format!("they may list {name}")),
-            // This advice is only for the shell's credentials. If they come from a server's file,
-            // the next arm reports the error.
+            // Advise setting the AWS variables only if the credentials come from this shell. If
+            // they come from a server's configuration file, the next match arm reports the error.
             Err(e) if e.kind == ErrorKind::Credentials && config.credentials.is_none() => {
                 findings.error("credentials", e, "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY");
                 return false;
@@ -102,8 +103,8 @@ pub(super) async fn check_bucket(installation: &Installation, findings: &mut Fin
     has_credentials
 }
 
-/// A client for the cluster that the command line names, or else a server's file. With a token,
-/// also the token's user.
+/// Returns a client of the metadata servers that the command line names, or else that a server's
+/// configuration file names. If a token is used, also returns the token's user.
 fn meta(
     cli: &Target,
     installation: &Installation,
@@ -119,7 +120,8 @@ fn meta(
     Ok((MetaClient::new(installation.meta.clone(), Identity::new(key, Role::Client)), None))
 }
 
-/// Checks the cluster. Returns its status, if it answers and the caller may see that.
+/// Checks the running cluster. Returns the cluster's status, unless the cluster doesn't answer or
+/// the caller may not see the status.
 pub(super) async fn check(
     cli: &Target,
     installation: &Installation,
@@ -171,7 +173,7 @@ async fn check_leader(
     let status = status_within(&watcher.meta, STATUS_TIMEOUT).await?;
     let voters = crate::cluster::meta::voters(&watcher.meta).await.unwrap_or_default();
     check_nodes(&status.map, &status.cut_off, findings).await;
-    // The verdict is that of the page.
+    // Report the same verdict on data safety as the web page and `ebb status`.
     let mut safety = Safety::of(&status, &voters);
     safety.disk_loss += &watch::embedded_bucket_note(local);
     let verdict = format!("{}. {} {}", safety.headline, safety.detail, safety.disk_loss);
@@ -191,7 +193,8 @@ async fn check_leader(
     Ok(Some(status))
 }
 
-/// Connects to each core of each active node. Skips nodes that the leader reports as cut off.
+/// Checks that the port of each core of each active data node accepts a TCP connection. Skips nodes
+/// that the metadata leader reports as cut off.
 async fn check_nodes(map: &ClusterMap, cut_off: &[CutOff], findings: &mut Findings) {
     let is_cut_off = |id| cut_off.iter().any(|outage| outage.node == id);
     let nodes = map.nodes.iter();

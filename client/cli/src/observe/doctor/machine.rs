@@ -11,11 +11,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Open files that a server needs for all its connections.
+/// Minimum limit of open files (`ulimit -n`) that a server needs for all its connections.
 const FILES_WANTED: u64 = 16_384;
-/// A sync that takes longer is slow: a hard disk takes about 10 ms, and NVMe under 1 ms.
+/// A disk is reported as slow if a write and its fsync take longer than this. A hard disk takes
+/// about 10 ms, and NVMe under 1 ms.
 const SYNC_SLOW: Duration = Duration::from_millis(50);
-/// The test of a disk times this many syncs, or fewer if they take [`SYNCS_TIME_MAX`].
+/// Maximum number of fsyncs that the disk test measures. The test ends earlier after
+/// [`SYNCS_TIME_MAX`].
 const SYNCS_MAX: usize = 21;
 const SYNCS_TIME_MAX: Duration = Duration::from_secs(2);
 /// Timeout for the test of a disk. A disk that needs longer is stalled.
@@ -23,7 +25,7 @@ const DISK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for reading a mount's stats. The mount answers from memory, without the cluster.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs all checks but that of the ports. Blocks.
+/// Runs all checks of this machine, except the check of free ports. Blocks the calling thread.
 pub(super) fn check(dirs: &[PathBuf]) -> Findings {
     let mut findings = Findings::default();
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
@@ -64,7 +66,7 @@ fn limits(findings: &mut Findings) {
         Ok(()) => findings.ok("io_uring", "a ring can be set up"),
         Err(e) => findings.error("io_uring", e, "allow it as above; a mount alone doesn't need it"),
     }
-    // Servers raise their soft limits by themselves.
+    // Only the hard limits matter, because servers raise their soft limits by themselves.
     let hard_limit = |resource| getrlimit(resource).map_or(0, |(_, hard)| hard);
     let (files, locked) =
         (hard_limit(Resource::RLIMIT_NOFILE), hard_limit(Resource::RLIMIT_MEMLOCK));
@@ -201,7 +203,8 @@ fn time_syncs(dir: &Path) -> Result<Duration, ebb_ring::FileError> {
     Ok(times[times.len() / 2])
 }
 
-/// Checks that the servers' ports are free. This is for a cluster that doesn't answer.
+/// Checks that the ports of the configured servers are free. Called only when the cluster's status
+/// is not available, since a running cluster occupies its ports.
 pub(super) fn check_ports(installation: &Installation, findings: &mut Findings) {
     for address in installation.ports.iter().filter(|address| !address.ends_with(":0")) {
         match std::net::TcpListener::bind(address) {

@@ -20,10 +20,10 @@ use ebb_controller::process;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
-/// The configuration files of docs/run/OPERATIONS.md.
+/// The default paths of the servers' configuration files (docs/run/OPERATIONS.md).
 const DEFAULT_FILES: [&str; 2] = ["/etc/ebb/meta.toml", "/etc/ebb/data.toml"];
 
-/// `ebb doctor`
+/// The command-line arguments of `ebb doctor`.
 #[derive(Args, Debug)]
 pub(crate) struct Doctor {
     /// Check this bucket, with the AWS_* environment; default: the cluster's
@@ -49,7 +49,7 @@ enum Level {
     Ok,
     /// Ebbtide works, but worse, or only in part.
     Warning,
-    /// Ebbtide doesn't work, or data waits.
+    /// Ebbtide doesn't work, or dirty data can't reach S3.
     Error,
 }
 
@@ -59,7 +59,7 @@ struct Finding {
     check: &'static str,
     level: Level,
     found: String,
-    /// What to do; empty for [`Level::Ok`].
+    /// Advice on how to fix the problem; empty for [`Level::Ok`].
     advice: String,
 }
 
@@ -97,7 +97,8 @@ impl Findings {
     }
 }
 
-/// The parts of a cluster that are on this machine, or that its settings name.
+/// The directories, ports, bucket and servers that `ebb doctor` checks, as found in the
+/// configuration files on this machine.
 #[derive(Default)]
 struct Installation {
     /// Directories for data or metadata. They need not exist yet.
@@ -105,13 +106,13 @@ struct Installation {
     /// Addresses on which a server will listen, and doesn't yet.
     ports: Vec<String>,
     bucket: Option<BucketConfig>,
-    /// Why the bucket isn't checked from here.
+    /// The reason to show if `bucket` is `None`, and the bucket is therefore not checked.
     why_no_bucket: &'static str,
-    /// Files with settings.
+    /// The paths of the configuration files that were found.
     settings: Vec<PathBuf>,
     /// Files with the cluster's key.
     key_files: Vec<PathBuf>,
-    /// The metadata servers that a server's file names.
+    /// The addresses of the metadata servers, from the servers' configuration files.
     meta: Vec<String>,
     /// Whether a cluster is expected to answer.
     is_running: bool,
@@ -144,7 +145,8 @@ impl Installation {
             found.key_files.push(layout.key());
             match layout.load() {
                 Ok(config) => {
-                    // Each of these may be a link to another disk.
+                    // Check each server's directory separately, because each may be a symbolic link
+                    // to another disk.
                     dirs.extend(config.voters().iter().map(|voter| layout.meta(voter.id)));
                     dirs.extend([layout.nodes(), layout.s3()]);
                     let mut servers = config.voters().into_iter();
@@ -157,7 +159,8 @@ impl Installation {
                         found.ports = config.meta_addresses();
                         let gateway = config.tuning.gateway_address(config.gateway_port);
                         let page = config.tuning.page_address(config.page_port);
-                        // Unless the settings name a port for metrics, `ebb up` finds a free one.
+                        // Check the metrics port only if the settings name one. Otherwise `ebb up`
+                        // finds a free port.
                         let http_addresses = [gateway, page, config.tuning.metrics.parse().ok()];
                         found
                             .ports
@@ -175,8 +178,8 @@ impl Installation {
         if found.meta.is_empty() && cli.cluster.is_none() {
             match layout.config().try_exists() {
                 Ok(_) => found.dirs.extend(dirs),
-                // The directory can't be read, so it may have another user's cluster. The check of
-                // the cluster then says what to do.
+                // The cluster directory can't be read, so it may belong to another user's cluster.
+                // Assume that this cluster runs: the check of the cluster then gives advice.
                 Err(_) => found.is_running = true,
             }
         }
@@ -189,10 +192,12 @@ impl Installation {
         Ok(found)
     }
 
-    /// Reads the file of a metadata server, a data node or a gateway.
+    /// Reads the configuration file of a metadata server, a data node or a gateway, and adds that
+    /// server's directory, ports and key file to the things to check.
     fn add_server(&mut self, file: &Path) -> Result<(), String> {
         let text = std::fs::read_to_string(file).map_err(|e| e.to_string())?;
-        // The whole error would quote the line, which may have a secret.
+        // Report only the TOML error's message. The full error quotes the faulty line, which may
+        // contain a secret.
         let message_only = |e: toml::de::Error| e.message().to_owned();
         let table: toml::Table = toml::from_str(&text).map_err(message_only)?;
         if !table.contains_key("key_file") {
@@ -216,7 +221,8 @@ impl Installation {
             node.check().map_err(|e| e.to_string())?;
             self.ports.extend(node.ports.iter().map(|port| format!("{}:{port}", node.listen)));
             self.meta.extend(node.meta);
-            // The directory of a memory node is meant to be in memory.
+            // Skip the disk check for a memory node (a data node without a disk), whose directory
+            // is in memory on purpose.
             self.dirs.extend((!node.memory).then_some(node.dir));
             self.key_files.push(node.key_file);
         }
@@ -225,7 +231,7 @@ impl Installation {
     }
 }
 
-/// `ebb doctor`. Exits with 1 if a finding is an error.
+/// Runs the command `ebb doctor`. Exits with 1 if any check has found an error.
 pub(crate) async fn doctor(cli: &Target, args: &Doctor) -> Result<(), CliError> {
     let mut findings = Findings::default();
     let installation = Installation::find(cli, args, &mut findings)?;
@@ -238,8 +244,8 @@ pub(crate) async fn doctor(cli: &Target, args: &Doctor) -> Result<(), CliError> 
         Box::pin(cluster::check_bucket(&installation, &mut bucket_findings))
     );
     if !has_credentials && status.is_some() && args.bucket.is_none() {
-        // The servers have credentials of their own, and the status reports the errors that S3
-        // gives them.
+        // This shell lacks S3 credentials, which is no fault: the running servers have their own,
+        // and the cluster's status reports their S3 errors. So drop the findings about the bucket.
         bucket_findings.0.clear();
         bucket_findings
             .ok("bucket", "not checked from here: this shell lacks the servers' credentials");

@@ -15,10 +15,11 @@ use ebb_store::{BLOCK, Report};
 use serde_json::json;
 use std::path::PathBuf;
 
-/// Damaged blocks that are listed one by one.
+/// Maximum number of damaged blocks that the text output lists for a device. The rest are only
+/// counted.
 const LISTED_MAX: usize = 20;
 
-/// `ebb fsck`
+/// The command-line arguments of `ebb fsck`.
 #[derive(Args, Debug)]
 pub(crate) struct Fsck {
     /// Device files (DIR/nodes/node-*/shard-*.ebb) or block devices of a stopped node
@@ -29,7 +30,7 @@ pub(crate) struct Fsck {
     pub repair: bool,
 }
 
-/// `ebb fsck`
+/// Runs the command `ebb fsck`.
 pub(crate) async fn fsck(cli: &Target, args: &Fsck) -> Result<(), CliError> {
     match args.device.as_slice() {
         [] => namespace::fsck(cli, args.repair).await,

@@ -1,5 +1,5 @@
-//! `ebb fsck` without a device: checks a running cluster's namespace, and its data nodes against
-//! it.
+//! `ebb fsck` without `--device`: checks a running cluster's namespace, and compares the dirty data
+//! on the data nodes with the namespace.
 
 use crate::cluster::meta::{call, call_shard, shards};
 use ebb_cli::exit::CliError;
@@ -14,25 +14,27 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Timeout of a call. The first one also waits until another check has ended.
+/// Timeout of one call to a metadata leader. The first call also waits until any other running
+/// namespace check has ended.
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// Findings that are listed one by one in text output.
+/// Maximum number of findings that the text output lists. The rest are only counted.
 const LISTED_MAX: usize = 20;
-/// Repairs can reveal further findings, so checks and repairs alternate, at most this many times.
+/// Maximum number of rounds of repairing and checking again. Several rounds are needed, because a
+/// repair can reveal further faults.
 const ROUNDS_MAX: usize = 20;
-/// How often the data nodes are scanned at most. Data that a node is about to drop is gone by the
-/// last scan.
+/// Maximum number of scans for stray data: dirty data on a data node that the namespace doesn't
+/// list as dirty. Data that a node is about to drop anyway is gone by the last scan.
 const STRAY_SCANS: usize = 30;
 const STRAY_PAUSE: Duration = Duration::from_millis(500);
 
-/// The result of a whole check.
+/// The result of checking the namespace once, summed over all metadata shards.
 #[derive(Default)]
 struct Outcome {
     checked: Checked,
     findings: Vec<Finding>,
     /// The repairs for each metadata shard, in the order of the shards.
     repairs: Vec<Vec<Repair>>,
-    /// Further findings, which the leaders have only counted.
+    /// Number of further findings that the metadata leaders counted but didn't describe.
     unnamed: u64,
 }
 
@@ -161,7 +163,7 @@ async fn strays(cli: &Target, meta: &MetaClient) -> Result<Strays, CliError> {
     Ok(last.unwrap_or_default())
 }
 
-/// The number of findings for each rule.
+/// Counts the findings by the name of the consistency rule that they violate.
 fn summary(o: &Outcome) -> BTreeMap<String, u64> {
     let mut rules = BTreeMap::new();
     for f in &o.findings {

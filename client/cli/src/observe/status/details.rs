@@ -1,4 +1,4 @@
-//! The parts of a frame that `--verbose` adds. No I/O.
+//! The sections that `--verbose` adds to the output of `ebb status` and `ebb top`. No I/O.
 
 use super::text::{Style, Text};
 use crate::cluster::meta::{self, Shards};
@@ -14,7 +14,8 @@ fn item(text: &mut Text, item: &str) {
     text.paragraph("  ", item, Style::Plain);
 }
 
-/// The line below a node's bar: its address, groups, hit rate and heartbeat.
+/// Writes the line of details below a data node's usage bar: address, number of placement groups,
+/// cache hit rate and last heartbeat.
 pub(super) fn node(text: &mut Text, status: &ClusterStatus, id: NodeId) {
     let Some(node) = status.map.node(id) else { return };
     let report = status.nodes.iter().find(|report| report.node == id);
@@ -41,7 +42,7 @@ pub(super) fn node(text: &mut Text, status: &ClusterStatus, id: NodeId) {
     text.paragraph("    ", &line, Style::Dim);
 }
 
-/// The sections about metadata servers, replication, S3 and sessions.
+/// Writes the sections about metadata servers, replication, S3 requests and client sessions.
 pub(super) fn write(text: &mut Text, cluster: &Cluster, shards: Option<&Shards>) {
     let status = &cluster.status;
     let voters = count(cluster.voters as u64, "voter");
@@ -77,7 +78,8 @@ fn replication(text: &mut Text, status: &ClusterStatus) {
     );
 }
 
-/// The requests by kind, and the last error of each server, however old it is.
+/// Writes the section about S3: the number of requests of each kind, and each server's last S3
+/// error, however old.
 fn s3(text: &mut Text, cluster: &Cluster) {
     fn by_kind(requests: impl Iterator<Item = (&'static str, u64)>, errors: u64) -> String {
         let kinds = requests.map(|(kind, requests)| format!("{requests} {}", kind.to_uppercase()));
@@ -97,7 +99,8 @@ fn s3(text: &mut Text, cluster: &Cluster) {
     }
 }
 
-/// The sections about jobs, users and volumes. A user who is no admin sees only these.
+/// Writes the sections about jobs, users and volumes. A user who is not an admin sees only these
+/// sections.
 pub(super) fn lists(text: &mut Text, overview: &Overview) {
     list(text, "Jobs", &overview.jobs, |job| {
         let (name, peak) = (string(&job["name"]), size(&job["peak_bytes"]));

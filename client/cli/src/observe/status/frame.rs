@@ -1,5 +1,5 @@
-//! The frame of `ebb status` and `ebb top`: the headline and all warnings, a summary, the nodes
-//! and the charts. No I/O.
+//! Lays out a frame, which is one screen of `ebb status` or `ebb top`: the headline and all
+//! warnings, a summary, the data nodes and the charts. No I/O.
 
 use super::text::{Style, Text};
 use super::{details, tide};
@@ -8,15 +8,17 @@ use crate::observe::watch::{Cluster, Level, Overview, Safety, Traffic, count};
 use ebb_cli::output::{age, bytes};
 use ebb_metaplane_protocol::ClusterStatus;
 
-/// Columns of a node's line, without its bar.
+/// Number of terminal columns that the text in a data node's line takes. The usage bar gets the
+/// rest.
 const NODE_TEXT_COLUMNS: usize = 72;
 
-/// All that one frame shows.
+/// The data for one screen of `ebb status` or `ebb top`.
 pub(super) struct Frame {
     pub(super) overview: Overview,
-    /// Known only for the cluster on this machine.
+    /// The URL of the cluster's Prometheus metrics. Known only for the cluster on this machine.
     pub(super) metrics_url: Option<String>,
-    /// Known only with `verbose`, and only if there are several metadata shards.
+    /// The leaders of the metadata shards. Set only with `verbose`, and only if there are several
+    /// shards.
     pub(super) shards: Option<Shards>,
     pub(super) verbose: bool,
 }
@@ -45,7 +47,7 @@ impl Frame {
     }
 }
 
-/// The answer to "is my data safe?", and all warnings.
+/// Writes the headline that answers "is my data safe?", and all warnings.
 fn safety(text: &mut Text, safety: &Safety) {
     let (mark, style) = match safety.level {
         Level::Safe => ("✓ ", Style::Green),
@@ -112,7 +114,7 @@ fn groups(status: &ClusterStatus) -> String {
     line
 }
 
-/// The state of replication. `None`: all data has one copy.
+/// Describes the state of replication in one line. Returns `None` if no data is replicated.
 fn copies(status: &ClusterStatus) -> Option<String> {
     let ClusterStatus { map, replicas, min_in_sync, groups, .. } = status;
     let has_pools = map.groups().any(|(pg, _)| map.copies(pg).is_some() && !map.is_for_memory(pg));
@@ -130,7 +132,8 @@ fn usd(amount: f64) -> String {
     if amount < 1.0 { format!("${amount:.4}") } else { format!("${amount:.2}") }
 }
 
-/// The hit rate and the cost of S3 requests, over the leader's history.
+/// Writes the cache hit rate and the cost of S3 requests, for the period that the metadata leader's
+/// history of samples covers.
 fn traffic(text: &mut Text, traffic: &Traffic) {
     let period = format!("in the last {}", age(traffic.span_ms));
     let rate = match traffic.hits + traffic.misses {
@@ -146,7 +149,7 @@ fn traffic(text: &mut Text, traffic: &Traffic) {
     text.row("S3 cost", &cost);
 }
 
-/// Each node, with a bar of its dirty, cached and free space.
+/// Writes a line for each data node, with a bar that shows the node's dirty, cached and free space.
 fn nodes(text: &mut Text, cluster: &Cluster, verbose: bool) {
     let wanted = cluster.desired_nodes;
     match &cluster.sizing {

@@ -1,4 +1,4 @@
-//! The output of `ebb status --json`, which the page also serves as `/api/status`.
+//! The output of `ebb status --json`, which the cluster's web page also serves as `/api/status`.
 
 use crate::cluster::meta;
 use crate::observe::watch::disk_loss;
@@ -9,17 +9,18 @@ use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::VoterStatus;
 use ebb_rpc::MetaClient;
 
-/// The leader's status, and the facts that the command line adds to it.
+/// The output of `ebb status --json`: the metadata leader's status, and fields that the command
+/// adds.
 #[derive(serde::Serialize)]
 pub(crate) struct StatusJson {
     #[serde(flatten)]
     pub(super) status: ClusterStatus,
-    /// Placement groups that still have to move.
+    /// Number of placement groups that still have to move to another data node.
     misplaced: usize,
     voters: Vec<VoterStatus>,
-    /// What the loss of one server's disk would cost now.
+    /// A sentence that says which data would be lost if one server's disk failed now.
     pub(super) disk_loss: String,
-    /// `None`: the cluster has only one metadata shard.
+    /// The leaders of the metadata shards. `None`: the cluster has only one metadata shard.
     #[serde(skip_serializing_if = "Option::is_none")]
     metadata_shards: Option<meta::Shards>,
     /// The address of the metrics, if the cluster is that of `ebb up` on this machine.
@@ -27,7 +28,8 @@ pub(crate) struct StatusJson {
 }
 
 impl StatusJson {
-    /// Asks the leader. The result lacks the facts that only a local cluster's directory has.
+    /// Fetches the status from the metadata leader. The caller adds the facts that come from a
+    /// local cluster's directory, such as the metrics URL.
     pub(crate) async fn fetch(meta: &MetaClient) -> Result<Self, CliError> {
         let status = status_within(meta, STATUS_TIMEOUT).await?;
         let voters = meta::voters(meta).await?;

@@ -1,11 +1,12 @@
-//! `ebb status` prints one frame about the cluster, and `ebb top` redraws that frame each second.
+//! `ebb status` prints one frame (one screen of text) about the cluster, and `ebb top` redraws that
+//! frame each second.
 //!
 //! Both commands get an [`Overview`] from a [`Watcher`], as the web page does. `frame` turns the
-//! overview into lines: first the page's headline and all warnings, then a summary, the nodes, and
-//! the charts of `tide`. With `--verbose`, `details` adds its sections. These three write into a
-//! `text::Text`, which has styles and no escape sequences. `terminal` prints that text: in colours
-//! and wrapped on a terminal, and else as plain lines. `json` has the output of `ebb status
-//! --json`.
+//! overview into lines: first the headline and all warnings, then a summary, the data nodes, and
+//! the history charts (`tide`). With `--verbose`, `details` adds its sections. These three modules
+//! write into a `text::Text`, which has styles and no escape sequences. `terminal` prints that
+//! text: in colours and wrapped on a terminal, and else as plain lines. `json` has the output of
+//! `ebb status --json`.
 
 mod details;
 mod frame;
@@ -32,7 +33,7 @@ use text::{Style, Text};
 /// Pause between two polls of `ebb top`.
 const POLL: Duration = Duration::from_secs(1);
 
-/// `ebb status`
+/// The command-line arguments of `ebb status`.
 #[derive(Args, Debug)]
 pub(crate) struct Status {
     /// Also show voters, details of nodes, S3 requests, sessions, jobs, users and volumes
@@ -40,7 +41,7 @@ pub(crate) struct Status {
     verbose: bool,
 }
 
-/// `ebb top`
+/// The command-line arguments of `ebb top`.
 #[derive(Args, Debug)]
 pub(crate) struct Top {
     #[command(flatten)]
@@ -50,7 +51,8 @@ pub(crate) struct Top {
     once: bool,
 }
 
-/// `ebb status`. The leader refuses it to a user who is no admin.
+/// Runs the command `ebb status`. The metadata leader refuses the request if the user is not an
+/// admin.
 pub(crate) async fn status(cli: &Target, args: &Status) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     let with_cause = |error: CliError| match dead_controller_warning(cli) {
@@ -65,7 +67,8 @@ pub(crate) async fn status(cli: &Target, args: &Status) -> Result<(), CliError> 
         return output::json(&json);
     }
     let fetch = async {
-        // This call comes first, because only its timeout outlasts the election of a leader.
+        // Fetch the status first: only this call has a timeout that outlasts a leader election, and
+        // the later calls then find a leader.
         let status = status_within(&meta, STATUS_TIMEOUT).await?;
         let watcher = Watcher::new(meta.clone(), None).await?;
         let overview = watcher.overview_with(async { Ok(status) }).await?;
@@ -74,7 +77,7 @@ pub(crate) async fn status(cli: &Target, args: &Status) -> Result<(), CliError> 
     print(&fetch.await.map_err(with_cause)?)
 }
 
-/// `ebb top`. A user who is no admin sees only their own jobs and volumes.
+/// Runs the command `ebb top`. A user who is not an admin sees only their own jobs and volumes.
 pub(crate) async fn top(cli: &Target, args: &Top) -> Result<(), CliError> {
     let user = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
     let meta = find::meta(cli)?;
@@ -95,8 +98,9 @@ pub(crate) async fn top(cli: &Target, args: &Top) -> Result<(), CliError> {
     }
 }
 
-/// Shows a new frame after each poll. While the cluster doesn't answer, the last frame stays.
-/// Returns only an error: the token has ended, or the terminal can't be written.
+/// Polls the cluster and redraws the screen, for ever. While the cluster doesn't answer, the last
+/// data stays on the screen. Returns only with an error: the token is no longer valid, or the
+/// terminal can't be written.
 async fn redraw(
     mut frame: Frame,
     fetch: impl AsyncFn() -> Result<Frame, CliError>,
@@ -131,7 +135,8 @@ fn metrics_url(cli: &Target) -> Option<String> {
     ports::metrics_url(&local_layout(cli)?.load().ok()?)
 }
 
-/// Adds the facts that a frame shows beyond the leader's overview.
+/// Builds the data for one screen from `overview`, adding facts about the local cluster and, with
+/// `verbose`, about the metadata shards.
 async fn frame_of(cli: &Target, meta: &MetaClient, mut overview: Overview, verbose: bool) -> Frame {
     let mut shards = None;
     if let Some(cluster) = &mut overview.cluster {

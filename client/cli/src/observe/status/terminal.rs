@@ -1,20 +1,21 @@
-//! Prints the text of a frame. Only a terminal gets escape sequences.
+//! Prints the output of `ebb status` and `ebb top`. Escape sequences are written only to a
+//! terminal.
 //!
 //! `ebb top` reads no keys, and changes no mode of the terminal for longer than one write. So
-//! nothing has to be restored when it ends or is stopped.
+//! nothing has to be restored when `ebb top` ends or is suspended.
 
 use super::text::{Line, Style, Text, unstyled};
 use ebb_cli::exit::CliError;
 use rustix::termios::tcgetwinsize;
 use std::io::{IsTerminal, Write, stdout};
 
-/// A wider terminal is used only in part.
+/// Maximum number of terminal columns that the output uses, however wide the terminal is.
 const COLUMNS_MAX: usize = 250;
 
 const CURSOR_TO_TOP: &str = "\x1b[H";
 const CLEAR_LINE: &str = "\x1b[2K";
 const CLEAR_BELOW: &str = "\x1b[J";
-/// Between these two the terminal cuts a long line off, and doesn't continue it in the next row.
+/// The escape sequence that makes the terminal cut off long lines instead of wrapping them.
 const WRAPPING_OFF: &str = "\x1b[?7l";
 const WRAPPING_ON: &str = "\x1b[?7h";
 
@@ -24,7 +25,7 @@ pub(super) struct Size {
     rows: usize,
 }
 
-/// The size of a terminal that doesn't report one.
+/// The default is the size to assume for a terminal that doesn't report its size.
 impl Default for Size {
     fn default() -> Self {
         Self { columns: 80, rows: 24 }
@@ -43,7 +44,7 @@ pub(super) fn size() -> Option<Size> {
     }))
 }
 
-/// A line with the escape sequences of its styles.
+/// Renders a line with the ANSI escape sequences for its styles.
 fn styled(line: &Line) -> String {
     let has_colors = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let styled_part = |(style, part): &(Style, String)| {
@@ -79,7 +80,8 @@ pub(super) fn print(text: &Text) -> Result<(), CliError> {
 
 /// Replaces the screen by the first lines of `text` that fit, and by `footer` below them.
 pub(super) fn redraw(text: Text, mut footer: Text, size: Size) -> Result<(), CliError> {
-    // The last row is the cursor's, so that the screen never scrolls. One row is the hint's.
+    // Keep the last row free for the cursor, so that the screen never scrolls. One more row is
+    // reserved for the "Ctrl-C ends" hint.
     let rows = size.rows.saturating_sub(1);
     let shown = text.lines().len().min(rows.saturating_sub(footer.lines().len() + 1));
     let hint = match text.lines().len() - shown {

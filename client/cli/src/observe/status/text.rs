@@ -1,8 +1,10 @@
-//! Lines of styled text, as a frame writes them. No I/O, and no escape sequences.
+//! A buffer of styled lines, into which `ebb status` and `ebb top` write their output. No I/O, and
+//! no escape sequences.
 
-/// The width of rules and charts in output that is not for a terminal.
+/// The width in columns of separator lines and charts, if the output is not for a terminal.
 const UNWRAPPED_COLUMNS: usize = 100;
-/// However narrow a terminal is, a wrapped line has this many columns beside its prefix.
+/// Minimum number of columns for the text of a wrapped line, not counting its prefix, however
+/// narrow the terminal is.
 const WRAP_COLUMNS_MIN: usize = 10;
 /// Columns of the label of a [`Text::row`].
 const LABEL_COLUMNS: usize = 9;
@@ -37,7 +39,7 @@ impl Text {
         Self { lines: Vec::new(), wrap_columns: None }
     }
 
-    /// The width for rules, bars and charts.
+    /// Returns the width in columns that separator lines, bars and charts should fill.
     pub(super) fn columns(&self) -> usize {
         self.wrap_columns.unwrap_or(UNWRAPPED_COLUMNS)
     }
@@ -76,7 +78,8 @@ impl Text {
         self.paragraph(&format!("{label:LABEL_COLUMNS$}"), value, Style::Plain);
     }
 
-    /// Begins a section: an empty line, then the title and a note in a rule.
+    /// Begins a section: adds an empty line, and then `title` and `note` followed by a horizontal
+    /// line.
     pub(super) fn heading(&mut self, title: &str, note: &str) {
         let note = if note.is_empty() { " ".to_owned() } else { format!(" {note} ") };
         let rule = "─".repeat(self.columns().saturating_sub(title.len() + note.chars().count()));
@@ -102,7 +105,7 @@ fn wrap(paragraph: &str, columns: usize) -> Vec<String> {
     rows
 }
 
-/// A line without its styles.
+/// Returns the text of a line without its styles.
 pub(super) fn unstyled(line: &Line) -> String {
     line.iter().map(|(_, part)| part.as_str()).collect()
 }

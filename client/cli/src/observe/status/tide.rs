@@ -1,5 +1,5 @@
-//! "The tide" of a frame: charts of the load, the nodes and the dirty bytes over the last hour,
-//! and the decisions about the number of nodes. No I/O.
+//! The section "The tide" of `ebb status`: charts of the load, the number of data nodes and the
+//! dirty bytes over the last hour, and the decisions of automatic sizing. No I/O.
 
 use super::text::{Style, Text};
 use crate::observe::watch::{Cluster, Point};
@@ -7,9 +7,10 @@ use ebb_cli::output::{age, bytes};
 
 /// Columns of the labels at the left of the charts.
 const LABEL_COLUMNS: usize = 18;
-/// Only this many of the newest decisions are listed.
+/// Maximum number of sizing decisions (changes of the node count) that are listed, the newest
+/// first.
 const DECISIONS_MAX: usize = 5;
-/// The charts cover the whole history, and at least this time.
+/// Minimum number of minutes that the charts span, even if the recorded history is shorter.
 const MINUTES_MIN: u64 = 2;
 
 /// Maps times to the columns of a chart. The last column is the present.
@@ -19,11 +20,11 @@ struct TimeAxis {
     columns: usize,
 }
 
-/// One quantity over time.
+/// The values of one chart, such as dirty bytes over time.
 struct Series {
     latest: u64,
     peak: u64,
-    /// The highest value in each column. `None`: the history has no point there.
+    /// The highest value in each column of the chart. `None`: no sample falls into that column.
     columns: Vec<Option<u64>>,
 }
 
@@ -35,7 +36,8 @@ impl TimeAxis {
 
     fn series(&self, points: &[Point], value: fn(&Point) -> u64) -> Series {
         let mut columns = vec![None; self.columns];
-        // A point stands for the time since the point before it.
+        // Fill all columns since the previous point, because a point's value covers that whole
+        // interval.
         for (before, point) in points.iter().take(1).chain(points).zip(points) {
             let (first, last) = (self.column(before.at_ms) + 1, self.column(point.at_ms));
             for cell in &mut columns[first.min(last)..=last] {
@@ -48,7 +50,7 @@ impl TimeAxis {
     }
 }
 
-/// A bar chart that is one row high for each label.
+/// Draws `series` as a bar chart, with one text row for each of the `labels`.
 fn chart(text: &mut Text, labels: &[String], series: &Series, style: Style) {
     const BLOCKS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
     let (rows, peak) = (labels.len(), u128::from(series.peak.max(1)));
@@ -88,7 +90,8 @@ pub(super) fn write(text: &mut Text, cluster: &Cluster) {
     let labels = [format!("nodes {}", nodes.latest), format!("peak {}", nodes.peak)];
     chart(text, &labels, &nodes, Style::Blue);
 
-    // The status is newer than the last point.
+    // Label the chart with the dirty bytes from the current status, which is newer than the
+    // history's last point.
     let (dirty, now) = (axis.series(points, |point| point.dirty_bytes), cluster.safety.dirty_bytes);
     let labels = [format!("dirty {}", bytes(now)), format!("peak {}", bytes(dirty.peak.max(now)))];
     chart(text, &labels, &dirty, Style::Yellow);
@@ -96,7 +99,8 @@ pub(super) fn write(text: &mut Text, cluster: &Cluster) {
     decisions(text, cluster, &axis);
 }
 
-/// A row that marks each decision below the charts, and the reasons for the newest decisions.
+/// Writes a row that marks each change of the node count below the charts, and then the reasons for
+/// the newest changes.
 fn decisions(text: &mut Text, cluster: &Cluster, axis: &TimeAxis) {
     let mut marks = vec![' '; axis.columns];
     for decision in &cluster.decisions {

@@ -1,8 +1,8 @@
-//! Says what the loss of one server's disk would cost now.
+//! Describes which data would be lost if one server's disk failed now.
 //!
-//! The metadata servers have the only record of each change that S3 lacks, and the inline data of
-//! small new files. With two or more voters, both are on at least two disks. The bytes of other
-//! files are on the members of their placement groups.
+//! The metadata servers have the only record of each change that is not in S3 yet, and the inline
+//! data (the content) of small new files. With two or more metadata servers, both are on at least
+//! two disks. The content of other files is on the data nodes of their placement groups.
 
 use super::count;
 use ebb_cli::output;
@@ -12,7 +12,7 @@ use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use std::collections::BTreeSet;
 
-/// The cost, as a sentence or two.
+/// Returns a sentence or two that say which data would be lost if one server's disk failed now.
 pub(crate) fn disk_loss(status: &ClusterStatus, voters: &[VoterStatus]) -> String {
     let has_one_voter = voters.iter().filter(|v| v.role != VoterRole::Learner).count() < 2;
     let unstored = unstored(status);
@@ -31,8 +31,8 @@ pub(crate) fn disk_loss(status: &ClusterStatus, voters: &[VoterStatus]) -> Strin
     }
 }
 
-/// A sentence to append to the cost, if the bucket is in the directory of a local cluster. Else
-/// empty.
+/// Returns a sentence that warns that the bucket itself is on a local disk, if the cluster uses the
+/// embedded S3 server. Otherwise returns an empty string.
 pub(crate) fn embedded_bucket_note(layout: Option<&Layout>) -> String {
     let layout = layout.filter(|layout| layout.load().is_ok_and(|config| config.embedded_s3));
     layout.map_or_else(String::new, |layout| {
@@ -43,7 +43,8 @@ pub(crate) fn embedded_bucket_note(layout: Option<&Layout>) -> String {
     })
 }
 
-/// Describes the changes and the files of jobs that S3 lacks. `None`: S3 has everything.
+/// Describes the data that is not in S3, such as "3 changes and the files of 1 job". Returns `None`
+/// if S3 has everything.
 fn unstored(status: &ClusterStatus) -> Option<String> {
     let changes = status.dirty_inodes.max(status.pending_keys);
     let changes = (changes > 0).then(|| count(changes, "change"));
@@ -52,7 +53,8 @@ fn unstored(status: &ClusterStatus) -> Option<String> {
     changes.into_iter().chain(jobs).reduce(|changes, jobs| format!("{changes} and {jobs}"))
 }
 
-/// Of the nodes that are the only in-sync member of a group, the one with the most dirty bytes.
+/// Among the data nodes that are the only in-sync member of some placement group, finds the node
+/// with the most dirty bytes. Returns these bytes and the node.
 fn node_with_most_single_copies(status: &ClusterStatus) -> Option<(u64, NodeId)> {
     let single = status.map.groups().filter(|(_, group)| group.members.len() == 1);
     let single = BTreeSet::from_iter(single.map(|(_, group)| group.members[0].node));

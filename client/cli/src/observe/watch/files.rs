@@ -1,4 +1,5 @@
-//! The file browser: one page of a directory, where each file's data is, and flush, warm and evict.
+//! The back end of the web page's file browser: lists a directory page by page, says whether each
+//! file is dirty, cached or only in S3, and runs flush, warm and evict.
 
 use super::{TIMEOUT, Watcher, count, query};
 use crate::files::commands::file_json;
@@ -15,16 +16,17 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 use std::time::Duration;
 
-/// Names in one page of a directory.
+/// Maximum number of directory entries that the file browser gets in one page.
 pub(crate) const PAGE_FILES: usize = 50;
 /// How many files are queried for their state at the same time.
 const CONCURRENT_QUERIES: usize = 25;
 /// Timeout of a call that may list the bucket.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
-/// The caller waits this long for an action. After that, the action goes on in the background.
+/// How long a web request waits for a flush, warm or evict. After that, the operation goes on in
+/// the background.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// An action on a subtree.
+/// An operation that the web page can run on a directory tree.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Action {
     Flush,
@@ -32,13 +34,13 @@ pub(crate) enum Action {
     Evict,
 }
 
-/// A name in a directory.
+/// One directory entry, as the file browser shows it.
 pub(crate) struct File {
     name: String,
-    /// `None`: a synthetic directory above the token's volumes, whose attributes the leader doesn't
-    /// show.
+    /// The file's attributes. `None` for a directory above the token's volumes, whose attributes
+    /// the metadata leader hides from that user.
     attr: Option<Attr>,
-    /// `None`: a data node doesn't answer.
+    /// Number of the file's bytes that the data nodes cache. `None`: a data node didn't answer.
     cached_bytes: Option<u64>,
 }
 
@@ -65,13 +67,14 @@ impl File {
         }
     }
 
-    /// A row of `ebb ls --json`, and where its data is.
+    /// Returns the file as a row of `ebb ls --json`, with added fields that say whether the file is
+    /// dirty, cached or only in S3.
     pub(crate) fn json(&self) -> Value {
         let Some(attr) = &self.attr else {
             return serde_json::json!({ "name": self.name, "kind": "directory", "state": "none" });
         };
         let (mut row, (state, text)) = (file_json(self.name.as_bytes(), attr), self.state());
-        // JavaScript has no numbers of 64 bits.
+        // Also send the inode id as a string, because a JavaScript number can't hold all 64 bits.
         row["id_text"] = attr.inode.0.to_string().into();
         row["cached_bytes"] = self.cached_bytes.into();
         row["state"] = state.into();
@@ -80,7 +83,7 @@ impl File {
     }
 }
 
-/// The names of a path, and the path without a slash at either end.
+/// Returns the components of `path`, and the path without a leading or trailing slash.
 fn split_path(path: &str) -> Result<(Vec<Vec<u8>>, String), CliError> {
     let names = components(path.as_bytes()).map_err(|e| CliError::usage(e.to_string()))?;
     let text = String::from_utf8_lossy(&names.join(&b'/')).into_owned();
@@ -88,7 +91,8 @@ fn split_path(path: &str) -> Result<(Vec<Vec<u8>>, String), CliError> {
 }
 
 impl Watcher {
-    /// The token's rights, if `path` is a synthetic directory above the token's volumes.
+    /// Returns the token's rights if `path` is a directory above the token's volumes. The user may
+    /// not read such a directory, so its entries are derived from the rights.
     fn rights_if_above_volumes(&self, path: &str) -> Option<&Rights> {
         let is_above_volumes =
             |rights: &&Rights| path.is_empty() || !rights.names_in(path).is_empty();
@@ -104,7 +108,8 @@ impl Watcher {
         }
     }
 
-    /// The present state of a file. `None`: it was removed.
+    /// Fetches a file's attributes and its number of cached bytes. Returns `None` if the file was
+    /// removed.
     async fn file(&self, name: String, id: InodeId) -> Result<Option<File>, CliError> {
         match query(&self.meta, Query::Held(id), TIMEOUT).await? {
             Ok(QueryReply::Held(attr, cached_bytes)) => {
@@ -116,7 +121,8 @@ impl Watcher {
         }
     }
 
-    /// Like [`Self::file`], for several files. The results are in the same order.
+    /// Fetches the attributes and cached bytes of several files concurrently. The results are in
+    /// the order of `files`; `None` stands for a removed file.
     pub(crate) async fn files(
         &self,
         files: Vec<(String, InodeId)>,
@@ -157,7 +163,8 @@ impl Watcher {
         Ok(found)
     }
 
-    /// The inode at a path. For a synthetic directory, the inodes of the token's volumes below it.
+    /// Resolves `path` to its inode. For a directory above the token's volumes, returns the inodes
+    /// of the token's volumes below that directory instead.
     async fn subtrees(&self, path: &str) -> Result<Vec<InodeId>, CliError> {
         let (_, text) = split_path(path)?;
         let Some(rights) = self.rights_if_above_volumes(&text) else {
@@ -176,8 +183,8 @@ impl Watcher {
         let (subtrees, meta) = (self.subtrees(path).await?, self.meta.clone());
         let path = format!("/{}", split_path(path)?.1);
         let in_background = format!("{action:?} of {path} goes on in the background.");
-        // The work is a task, so that the calls for further subtrees are still sent after the
-        // timeout.
+        // Run the operation as a separate task, so that it continues with the remaining subtrees
+        // after this request has timed out.
         let permit = self.permit.clone();
         let work = tokio::spawn(async move {
             let _permit = permit;

@@ -34,22 +34,24 @@ use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
-/// Timeout of a call that needs only the leader. After it, the page reports that the cluster
-/// doesn't answer.
+/// Timeout of a call that the metadata leader can answer by itself. After this time, the web page
+/// reports that the cluster doesn't answer.
 const TIMEOUT: Duration = Duration::from_secs(4);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// A client of the leader that has the credential of the person who watches the cluster.
 pub(crate) struct Watcher {
     pub(crate) meta: MetaClient,
-    /// The user's name and the token's rights. `None`: the cluster key.
+    /// The user's name and the token's rights. `None`: the caller uses the cluster key, not a
+    /// token.
     token: Option<(String, Rights)>,
-    /// The permit of the page's limit on requests. An action that goes on in the background keeps
-    /// it.
+    /// The permit that counts this web request against the user's limit of concurrent requests. An
+    /// operation that continues in the background keeps the permit.
     pub(crate) permit: Option<std::sync::Arc<tokio::sync::OwnedSemaphorePermit>>,
 }
 
-/// Sends a query without a session, until the reply isn't `Again`.
+/// Sends a query to the metadata leader without a session. Retries while the reply is `Again` (try
+/// again later), for at most `timeout`.
 async fn query(
     meta: &MetaClient,
     query: Query,
@@ -69,8 +71,9 @@ async fn query(
 }
 
 impl Watcher {
-    /// `user` is the name in the token of `meta`, or `None` for the cluster key. Fails if the token
-    /// has ended or was revoked.
+    /// Creates a watcher, and fetches the rights of the caller's token. `user` is the name in the
+    /// token with which `meta` connects, or `None` for the cluster key. Fails if the token has
+    /// expired or was revoked.
     pub(crate) async fn new(meta: MetaClient, user: Option<&str>) -> Result<Self, CliError> {
         let Some(user) = user else { return Ok(Self { meta, token: None, permit: None }) };
         match query(&meta, Query::Rights(None), TIMEOUT).await?? {
@@ -89,7 +92,8 @@ impl Watcher {
         self.rights().is_none_or(Rights::is_operator)
     }
 
-    /// The cluster map, which each user may see. `None`: there is none yet.
+    /// Fetches the cluster map, which every user may see. Returns `None` if the cluster has no map
+    /// yet.
     pub(crate) async fn map(&self) -> Result<Option<ClusterMap>, CliError> {
         match query(&self.meta, Query::Map { have: MapVersion(0), wake: false }, TIMEOUT).await?? {
             QueryReply::Map(map) => Ok(map),
@@ -110,8 +114,8 @@ impl Watcher {
         }
     }
 
-    /// Sets the number of nodes, as `ebb scale` does. `None`: the load decides. Returns a sentence
-    /// about the outcome.
+    /// Sets the number of data nodes, as `ebb scale` does; `None` turns automatic sizing on.
+    /// Returns a sentence about the outcome.
     pub(crate) async fn scale(
         &self,
         nodes: Option<u32>,
@@ -131,7 +135,7 @@ impl Watcher {
     }
 }
 
-/// "1 file", "2 files"
+/// Formats a number with its noun in singular or plural: "1 file", "2 files".
 pub(crate) fn count(n: u64, noun: &str) -> String {
     format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
 }

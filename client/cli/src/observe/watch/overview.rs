@@ -1,5 +1,5 @@
-//! The overview: all that the page, `ebb status` and `ebb top` show, apart from files. It is also
-//! the output of `ebb top --json`.
+//! Collects the overview: everything that the web page, `ebb status` and `ebb top` show, apart from
+//! the file browser. The overview is also the output of `ebb top --json`.
 
 use super::safety::Safety;
 use super::{TIMEOUT, Watcher, query};
@@ -19,13 +19,15 @@ use serde_json::Value;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 
-/// The most rows in each of the lists of jobs, users and volumes. Their own commands list all.
+/// Maximum number of rows in each of the overview's lists of jobs, users and volumes. Commands such
+/// as `ebb job list` show all rows.
 const ROWS_MAX: usize = 50;
 /// The monthly cost is estimated only from a history of at least this length.
 const FORECAST_HISTORY_MS_MIN: u64 = 300_000;
 const MONTH_MS: f64 = 30.0 * 86_400_000.0;
 
-/// US dollars for a million requests, as AWS asks for S3 Standard in us-east-1.
+/// Returns the price in US dollars of a million S3 requests of this kind, for AWS S3 Standard in
+/// us-east-1.
 fn price(kind: &str) -> f64 {
     match kind {
         "get" | "head" => 0.4,
@@ -34,7 +36,8 @@ fn price(kind: &str) -> f64 {
     }
 }
 
-/// A point of the charts: the state at one sample, and the rates since the sample before it.
+/// One point of the history charts: the cluster's state at one sample, and the rates since the
+/// previous sample.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct Point {
     pub(crate) at_ms: u64,
@@ -100,7 +103,8 @@ pub(crate) struct Requests {
     pub(crate) usd: f64,
 }
 
-/// The reads and the S3 requests during the leader's history, which is up to an hour long.
+/// The cache hits, cache misses and S3 requests during the metadata leader's recorded history,
+/// which is up to an hour long.
 #[derive(Debug, Serialize)]
 pub(crate) struct Traffic {
     pub(crate) span_ms: u64,
@@ -141,7 +145,8 @@ impl Traffic {
 #[derive(Debug, Serialize)]
 pub(crate) struct Cluster {
     pub(crate) bucket: String,
-    /// The leader's clock, which also stamps the points and the decisions.
+    /// The current time on the metadata leader's clock, in milliseconds. The times in `points` and
+    /// `decisions` come from the same clock.
     pub(crate) now_ms: u64,
     pub(crate) leader: Option<u64>,
     pub(crate) voters: usize,
@@ -154,7 +159,8 @@ pub(crate) struct Cluster {
     pub(crate) sizing: Option<(Sizing, String)>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) traffic: Traffic,
-    /// The leader's replies, for the details that only the terminal shows.
+    /// The metadata leader's full status, for the details that only `ebb status` and `ebb top`
+    /// show.
     #[serde(skip)]
     pub(crate) status: ClusterStatus,
     #[serde(skip)]
@@ -183,7 +189,8 @@ impl Cluster {
     }
 }
 
-/// The first rows of a list, in the form of its command's `--json`.
+/// The first rows of a list of jobs, users or volumes, in the format of `ebb … list --json`, and
+/// the length of the whole list.
 #[derive(Debug, Serialize)]
 pub(crate) struct Rows {
     pub(crate) count: usize,
@@ -200,12 +207,12 @@ impl Rows {
 pub(crate) struct Overview {
     /// The token's user. `None`: the caller has the cluster key.
     pub(crate) user: Option<String>,
-    /// `None`: the caller is no operator.
+    /// The state of the cluster's servers. `None` if the caller is not an operator.
     pub(crate) cluster: Option<Cluster>,
-    /// The newest first.
+    /// The jobs that the caller may see, the newest first.
     pub(crate) jobs: Rows,
-    /// Users and volumes are sorted by size, the largest first. A user's `bytes` are those of the
-    /// user's volumes.
+    /// The users, sorted like `volumes` by size, the largest first. A user's `bytes` is the sum
+    /// over the volumes that the user owns.
     pub(crate) users: Rows,
     pub(crate) volumes: Rows,
 }
@@ -231,13 +238,14 @@ fn user_rows(mut users: Vec<User>, volumes: &[VolumeStatus]) -> Rows {
 }
 
 impl Watcher {
-    /// The cluster and all users, if the caller is an operator.
+    /// Fetches the parts of the overview that only operators may see: the state of the servers, and
+    /// the list of users. Both are empty for other callers.
     async fn operators_part(
         &self,
         status: impl Future<Output = Result<ClusterStatus, CliError>>,
     ) -> Result<(Option<Cluster>, Vec<User>), CliError> {
-        // The calls are not tried for other users, because each refusal would add a line to the
-        // audit trail.
+        // Don't even send these calls for a caller who is not an operator, because each refusal
+        // would add a line to the audit trail.
         if !self.is_operator() {
             return Ok((None, Vec::new()));
         }
@@ -261,7 +269,8 @@ impl Watcher {
         self.overview_with(self.status()).await
     }
 
-    /// Like [`Self::overview`], but takes the cluster's status from `status`.
+    /// Fetches the overview, but takes the cluster's status from the future `status`, so that a
+    /// caller who already has the status doesn't fetch it twice.
     pub(crate) async fn overview_with(
         &self,
         status: impl Future<Output = Result<ClusterStatus, CliError>>,
@@ -272,8 +281,8 @@ impl Watcher {
             self.admin(AdminCall::Volumes),
         );
         let (mut cluster, users) = operators_part?;
-        // Jobs and volumes need all metadata shards. If one of them fails, an operator must still
-        // see the rest.
+        // Listing jobs and volumes needs all metadata shards. If a shard fails, an operator gets a
+        // warning and still sees the rest of the overview.
         let lists = jobs.and_then(|jobs| Ok((jobs?, volumes?)));
         let (mut jobs, mut volumes) = match (lists, &mut cluster) {
             (Ok((QueryReply::Jobs(jobs), AdminReply::Volumes(volumes))), _) => (jobs, volumes),
@@ -296,7 +305,8 @@ impl Watcher {
     }
 }
 
-/// A node's state. A node that could join, but isn't needed, is a spare.
+/// Returns the word for a data node's state. A joining node is shown as "spare" if the cluster
+/// already has enough active nodes.
 pub(crate) fn node_state(s: &ClusterStatus, node: &NodeInfo) -> String {
     let is_active = |n: &&NodeInfo| n.state == NodeState::Active && n.medium() == Medium::Device;
     let are_enough = s.map.nodes.iter().filter(is_active).count() >= s.desired_nodes as usize;

@@ -8,11 +8,12 @@ use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use serde::Serialize;
 
-/// A voter that was not heard for this time causes a warning.
+/// A metadata server causes a warning if the Raft leader has not heard from it for this many
+/// milliseconds.
 const VOTER_SILENT_MS: u64 = 3_000;
-/// Only this many of the newest S3 errors are shown.
+/// Maximum number of S3 errors that are shown, the newest first.
 const ERRORS_MAX: usize = 3;
-/// Older errors of S3 are not shown.
+/// Maximum age in milliseconds of an S3 error that is still shown.
 const ERROR_AGE_MAX_MS: u64 = 3_600_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -20,7 +21,7 @@ const ERROR_AGE_MAX_MS: u64 = 3_600_000;
 pub(crate) enum Level {
     /// S3 has everything.
     Safe,
-    /// Some data is on its way to S3, as it should be.
+    /// Some dirty data is still being flushed to S3, which is normal.
     Flushing,
     /// An operator should act, but no data is at risk.
     Warning,
@@ -40,9 +41,10 @@ pub(crate) struct Safety {
     pub(crate) level: Level,
     pub(crate) headline: String,
     pub(crate) detail: String,
-    /// What the loss of one server's disk would cost now.
+    /// A sentence that says which data would be lost if one server's disk failed now.
     pub(crate) disk_loss: String,
-    /// The sum over all nodes. It counts each copy, and the files of jobs.
+    /// The bytes on all data nodes that are not in S3. The sum counts each replica, and includes
+    /// the files of jobs.
     pub(crate) dirty_bytes: u64,
     pub(crate) dirty_inodes: u64,
     pub(crate) dirty_oldest_ms: u64,
@@ -53,7 +55,7 @@ pub(crate) struct Safety {
     pub(crate) notes: Vec<String>,
 }
 
-/// The level, the headline, and the sentence below the headline.
+/// Judges how safe the data is. Returns the severity, a headline, and a sentence of detail.
 fn verdict(s: &ClusterStatus, dirty_bytes: u64) -> (Level, String, String) {
     let changes = s.dirty_inodes.max(s.pending_keys);
     let is_stuck = s.s3_failing || s.unstored.is_refused || !s.unstored.overdue.is_empty();
@@ -95,7 +97,7 @@ fn verdict(s: &ClusterStatus, dirty_bytes: u64) -> (Level, String, String) {
 }
 
 impl Safety {
-    /// Adds warnings.
+    /// Adds warnings, and raises the severity to at least [`Level::Warning`] if there are any.
     pub(crate) fn warn(&mut self, warnings: impl IntoIterator<Item = String>) {
         for warning in warnings {
             self.warnings.push(warning);
