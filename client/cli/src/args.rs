@@ -58,23 +58,23 @@ impl Cli {
 pub(crate) enum Command {
     /// Start a cluster on this machine, or take over a running one
     #[command(after_help = cluster::bucket_options::HIDDEN_OPTIONS_HINT)]
-    Up(Box<cluster::up::Up>),
+    Up(Box<cluster::up::UpArgs>),
     /// Flush everything to S3, then stop; refuses to drop dirty data
-    Down(cluster::down::Down),
+    Down(cluster::down::DownArgs),
     /// Show whether your data is safe, warnings, nodes and load
-    Status(observe::status::Status),
+    Status(observe::status::StatusArgs),
     /// Show the status, and refresh it each second
-    Top(observe::status::Top),
+    Top(observe::status::TopArgs),
     /// Print a link to the cluster's web page, with a token in it
-    Page(users::page_link::Link),
+    Page(users::page_link::PageLinkArgs),
     /// List data nodes, or give up one that never comes back
-    Node(cluster::node::Node),
+    Node(cluster::node::NodeArgs),
     /// List, add, remove or replace metadata servers
-    Meta(cluster::meta::Meta),
+    Meta(cluster::meta::MetaArgs),
     /// Set the number of data nodes (0 too), or let the load decide
-    Scale(cluster::scale::Scale),
+    Scale(cluster::scale::ScaleArgs),
     /// Run commands with a directory that is removed when they end
-    Job(jobs::commands::Job),
+    Job(jobs::commands::JobArgs),
     /// Add, list or revoke users
     #[command(subcommand)]
     User(users::user::UserCommand),
@@ -88,28 +88,28 @@ pub(crate) enum Command {
     Usage(users::usage::Usage),
     /// Clear a user's cache
     #[command(subcommand)]
-    Cache(users::usage::Cache),
+    Cache(users::usage::CacheCommand),
     /// Mount the file system on a directory
-    Mount(mount::commands::Mount),
+    Mount(mount::commands::MountArgs),
     /// Unmount the file system
-    Umount(mount::commands::Umount),
+    Umount(mount::commands::UmountArgs),
     /// Show a mount's calls, requests, cache hits and memory
-    Stats(observe::stats::Stats),
+    Stats(observe::stats::StatsArgs),
     /// Copy files between local paths and ebb:/path
     #[command(override_usage = "ebb cp [OPTIONS] <SOURCE>... <TARGET>")]
-    Cp(files::commands::Cp),
+    Cp(files::commands::CpArgs),
     /// List a directory
-    Ls(files::commands::Ls),
+    Ls(files::commands::LsArgs),
     /// Print files
-    Cat(files::commands::Paths),
+    Cat(files::commands::PathArgs),
     /// Show attributes of files
-    Stat(files::commands::Paths),
+    Stat(files::commands::PathArgs),
     /// Create directories
-    Mkdir(files::commands::Mkdir),
+    Mkdir(files::commands::MkdirArgs),
     /// Rename a file or directory
-    Mv(files::commands::Mv),
+    Mv(files::commands::MvArgs),
     /// Remove files or directories
-    Rm(files::commands::Rm),
+    Rm(files::commands::RmArgs),
     /// Write a subtree's dirty data to S3 now
     Flush(files::flush::FlushArgs),
     /// Undo the renames, deletes and attribute changes that S3 refuses
@@ -118,9 +118,9 @@ pub(crate) enum Command {
     )]
     Revert,
     /// Drop a subtree's clean data from the cache
-    Evict(files::flush::OnePath),
+    Evict(files::flush::SinglePathArg),
     /// Fetch a subtree's data into the cache
-    Warm(files::flush::OnePath),
+    Warm(files::flush::SinglePathArg),
     /// Check a running cluster's namespace, or a stopped node's devices
     #[command(
         long_about = "Checks the namespace of a running cluster: every inode, name, key, handle and count against the \
@@ -128,9 +128,9 @@ pub(crate) enum Command {
         other records; it removes no name and no data. --device checks the device files of stopped nodes instead: every \
         structure and every block's checksum. It changes nothing."
     )]
-    Fsck(observe::fsck::Fsck),
+    Fsck(observe::fsck::FsckArgs),
     /// Check this machine, the bucket and the cluster, and give advice
-    Doctor(observe::doctor::Doctor),
+    Doctor(observe::doctor::DoctorArgs),
     /// Print the script with which a shell completes commands
     Completions {
         /// The shell
@@ -143,14 +143,14 @@ pub(crate) enum Command {
         directory: PathBuf,
     },
     /// Print the variables that S3 tools need: `eval "$(ebb env)"`
-    Env(users::env::Env),
+    Env(users::env::EnvArgs),
     /// Exchange an OIDC provider's JWT for a token in --token-file
-    Login(users::env::Login),
+    Login(users::env::LoginArgs),
     /// Run a benchmark (starts `ebb-bench`)
     #[command(disable_help_flag = true)]
     Bench(bench::Bench),
     /// Run one server; `ebb up` does this for a local cluster
-    Serve(serve::Serve),
+    Serve(serve::ServeArgs),
 }
 
 impl Command {

@@ -9,7 +9,7 @@ use std::io::ErrorKind;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-const PROGRAM: &str = "ebb-bench";
+const BENCH_EXECUTABLE: &str = "ebb-bench";
 
 /// The command-line arguments of `ebb bench`.
 #[derive(Args, Debug)]
@@ -20,9 +20,9 @@ pub(crate) struct Bench {
 }
 
 /// Replaces this process by `ebb-bench`. Returns only if that fails.
-pub(crate) fn run(cli: &Target, args: &Bench) -> Result<(), CliError> {
-    let sibling = std::env::current_exe().ok().map(|ebb| ebb.with_file_name(PROGRAM));
-    let program = sibling.filter(|path| path.exists()).unwrap_or_else(|| PROGRAM.into());
+pub(crate) fn exec_bench_program(cli: &Target, args: &Bench) -> Result<(), CliError> {
+    let sibling = std::env::current_exe().ok().map(|ebb| ebb.with_file_name(BENCH_EXECUTABLE));
+    let program = sibling.filter(|path| path.exists()).unwrap_or_else(|| BENCH_EXECUTABLE.into());
     let mut command = Command::new(&program);
     command.args(&args.args);
     if let Some(dir) = &cli.dir {

@@ -5,7 +5,7 @@ use clap::CommandFactory;
 
 /// The headings of `ebb --help`, each with the commands listed under it. A test fails if a command
 /// is missing here.
-const HEADINGS: [(&str, &[&str]); 7] = [
+const COMMANDS_BY_HEADING: [(&str, &[&str]); 7] = [
     ("Start here", &["up", "mount", "status"]),
     ("Cluster", &["down", "scale", "node", "meta", "serve"]),
     ("Files", &["ls", "cp", "cat", "stat", "mkdir", "mv", "rm", "umount", "job"]),
@@ -16,14 +16,14 @@ const HEADINGS: [(&str, &[&str]); 7] = [
 ];
 
 /// The definition of the command line, with the headings in its help.
-pub(crate) fn command() -> clap::Command {
+pub(crate) fn command_with_headings() -> clap::Command {
     let command = Cli::command();
     let styles = command.get_styles();
     let (header, literal) = (styles.get_header(), styles.get_literal());
-    let names = HEADINGS.iter().flat_map(|(_, names)| *names);
+    let names = COMMANDS_BY_HEADING.iter().flat_map(|(_, names)| *names);
     let width = names.map(|name| name.len()).max().unwrap_or(0);
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
-    for (heading, names) in HEADINGS {
+    for (heading, names) in COMMANDS_BY_HEADING {
         template += &format!("\n{header}{heading}:{header:#}\n");
         for name in names {
             let about = command.find_subcommand(name).and_then(clap::Command::get_about);
@@ -42,7 +42,7 @@ mod tests {
 
     /// The lines of the help between the usage and the options.
     fn listing() -> Vec<String> {
-        let help = command().render_help().to_string();
+        let help = command_with_headings().render_help().to_string();
         let lines = help.lines().skip_while(|line| !line.starts_with("Usage:")).skip(2);
         lines.take_while(|line| *line != "Options:").map(str::to_owned).collect()
     }

@@ -39,10 +39,11 @@ fn main() -> std::process::ExitCode {
     if ebb_fuse::Role::own() == ebb_fuse::Role::Supervisor {
         return mount::server::supervise_mount();
     }
-    let cli = if mount::helper::is_invoked() {
-        mount::helper::command_line().map(|line| line.map(|line| Cli::parse_from(line).completed()))
+    let cli = if mount::helper::is_invoked_as_mount_helper() {
+        mount::helper::translate_to_ebb_mount_args()
+            .map(|line| line.map(|line| Cli::parse_from(line).completed()))
     } else {
-        let parsed = Cli::from_arg_matches(&help::command().get_matches());
+        let parsed = Cli::from_arg_matches(&help::command_with_headings().get_matches());
         Ok(Some(parsed.unwrap_or_else(|error| error.exit()).completed()))
     };
     exit::code_of(cli.and_then(|cli| cli.map_or(Ok(()), execute)))
@@ -73,9 +74,9 @@ fn execute(mut cli: Cli) -> Result<(), CliError> {
         let takes_local_paths = matches!(cli.command, Command::Cp(_));
         let paths = cli.command.paths_mut();
         if !takes_local_paths {
-            paths.iter().try_for_each(|path| jobs::paths::refuse_if_ambiguous(path))?;
+            paths.iter().try_for_each(|path| jobs::paths::refuse_ambiguous_relative_path(path))?;
         }
-        jobs::paths::translate(&cli.target, paths).await?;
+        jobs::paths::translate_local_job_paths(&cli.target, paths).await?;
         dispatch(&cli).await
     });
     match handles_signals {
@@ -106,8 +107,11 @@ fn init_logging(cli: &Cli) {
         Command::Mount(mount) if mount.foreground => log::Log::of_server(),
         _ => log::Log::of_command(),
     };
-    let trail = serve::audit::Audit::beside(log.path(), &format!("ebb-{}", std::process::id()));
-    let is_audit = filter_fn(|event| serve::audit::is_audit(event.target()));
+    let trail = serve::audit::AuditLayer::beside_log_file(
+        log.path(),
+        &format!("ebb-{}", std::process::id()),
+    );
+    let is_audit = filter_fn(|event| serve::audit::is_audit_target(event.target()));
     let lines = tracing_subscriber::fmt::layer().with_writer(Mutex::new(log));
     let lines = match is_json {
         true => lines.json().flatten_event(true).boxed(),
@@ -153,9 +157,9 @@ async fn dispatch(cli: &Cli) -> Result<(), CliError> {
         Command::Mv(a) => files::commands::mv(cli, a).await,
         Command::Rm(a) => files::commands::rm(cli, a).await,
         Command::Doctor(a) => observe::doctor::doctor(cli, a).await,
-        Command::Completions { shell } => manual::completions(*shell),
-        Command::ManPages { directory } => manual::man_pages(directory),
-        Command::Bench(a) => bench::run(cli, a),
+        Command::Completions { shell } => manual::print_completions(*shell),
+        Command::ManPages { directory } => manual::write_man_pages(directory),
+        Command::Bench(a) => bench::exec_bench_program(cli, a),
         Command::Serve(a) => serve::serve(a).await,
     }
 }

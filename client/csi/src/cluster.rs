@@ -13,10 +13,10 @@ use tonic::Status;
 /// Timeout of a call to the Ebbtide cluster. After a timeout, the kubelet or the CSI sidecar
 /// container retries its request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum number of Ebbtide users that the driver adds for one Kubernetes namespace. Users are
 /// never removed, and the cluster's user table holds only some thousands.
-const ACCOUNTS_MAX: usize = 64;
+const USERS_PER_NAMESPACE_MAX: usize = 64;
 
 /// A client of the cluster with the operator's key.
 pub(crate) struct Cluster {
@@ -36,7 +36,7 @@ impl Drop for Session {
     }
 }
 
-pub(crate) fn failed(e: impl Into<ClientError>) -> Status {
+pub(crate) fn to_grpc_status(e: impl Into<ClientError>) -> Status {
     match e.into() {
         ClientError::Fs(FsError::Invalid(why)) => Status::invalid_argument(why),
         e @ ClientError::Fs(FsError::NotFound) => Status::not_found(e.to_string()),
@@ -44,7 +44,7 @@ pub(crate) fn failed(e: impl Into<ClientError>) -> Status {
     }
 }
 
-fn unexpected<T>() -> Result<T> {
+fn unexpected_reply_error<T>() -> Result<T> {
     Err(Status::internal("the metadata leader has sent an unexpected reply"))
 }
 
@@ -58,23 +58,23 @@ impl Cluster {
     async fn admin(&self, call: AdminCall) -> Result<AdminReply> {
         let (request, began) = (Request::Admin(call), Instant::now());
         loop {
-            match self.meta.call(&request, CALL_TIMEOUT).await.map_err(failed)? {
+            match self.meta.call(&request, CALL_TIMEOUT).await.map_err(to_grpc_status)? {
                 Response::Admin(Err(FsError::Again { .. })) if began.elapsed() < CALL_TIMEOUT => {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_PAUSE).await;
                 }
-                Response::Admin(reply) => return reply.map_err(failed),
-                _ => return unexpected(),
+                Response::Admin(reply) => return reply.map_err(to_grpc_status),
+                _ => return unexpected_reply_error(),
             }
         }
     }
 
-    pub(crate) async fn change(&self, change: Change) -> Result<()> {
+    pub(crate) async fn change_user_table(&self, change: Change) -> Result<()> {
         self.admin(AdminCall::Change(change)).await.map(drop)
     }
 
     pub(crate) async fn volumes(&self) -> Result<Vec<VolumeStatus>> {
         let AdminReply::Volumes(all) = self.admin(AdminCall::Volumes).await? else {
-            return unexpected();
+            return unexpected_reply_error();
         };
         Ok(all)
     }
@@ -82,7 +82,7 @@ impl Cluster {
     /// Adds a user, unless it exists. Fails if the user is revoked.
     pub(crate) async fn add_user(&self, name: &str) -> Result<()> {
         let AdminReply::Users(all) = self.admin(AdminCall::Users).await? else {
-            return unexpected();
+            return unexpected_reply_error();
         };
         let home = |name: &str| name.rsplit_once('@').map(|(_, namespace)| namespace.to_owned());
         match all.iter().find(|user| user.name == name) {
@@ -91,26 +91,36 @@ impl Cluster {
             ))),
             Some(_) => Ok(()),
             None if all.iter().filter(|user| home(&user.name) == home(name)).count()
-                >= ACCOUNTS_MAX =>
+                >= USERS_PER_NAMESPACE_MAX =>
             {
                 Err(Status::resource_exhausted(format!(
-                    "{ACCOUNTS_MAX} service accounts of this namespace are users already: use one \
+                    "{USERS_PER_NAMESPACE_MAX} service accounts of this namespace are users already: use one \
                      of them, or run `ebb user add {name}`"
                 )))
             }
             None => {
                 let (name, logins) = (name.to_owned(), Vec::new());
-                self.change(Change::AddUser { name, is_admin: None, logins, job_limits: None })
-                    .await
+                self.change_user_table(Change::AddUser {
+                    name,
+                    is_admin: None,
+                    logins,
+                    job_limits: None,
+                })
+                .await
             }
         }
     }
 
     /// Gets a token of `user` from the metadata leader, and restricts the token to `volume` and,
     /// with `read_only`, to reading.
-    pub(crate) async fn token(&self, user: &str, volume: &str, read_only: bool) -> Result<Token> {
+    pub(crate) async fn token_for_volume(
+        &self,
+        user: &str,
+        volume: &str,
+        read_only: bool,
+    ) -> Result<Token> {
         let AdminReply::Token(text) = self.admin(AdminCall::Token(user.to_owned())).await? else {
-            return unexpected();
+            return unexpected_reply_error();
         };
         let caveats =
             [Some(Caveat::Volumes(vec![volume.to_owned()])), read_only.then_some(Caveat::ReadOnly)];
@@ -120,11 +130,11 @@ impl Cluster {
 
     /// Opens a session with the cluster: with the rights of `token`, or as the operator if `token`
     /// is `None`.
-    pub(crate) async fn session(&self, token: Option<Token>) -> Result<Session> {
+    pub(crate) async fn open_session(&self, token: Option<Token>) -> Result<Session> {
         let credential = token.map_or_else(|| self.key.clone().into(), Credential::from);
         let (addresses, config) =
             (self.meta.addresses().to_vec(), Config { timeout: CALL_TIMEOUT, ..Config::default() });
         let cluster = ebb_client::Cluster::connect(addresses, credential, "ebb-csi", config).await;
-        Ok(Session(FileSystem::new(&cluster.map_err(failed)?)))
+        Ok(Session(FileSystem::new(&cluster.map_err(to_grpc_status)?)))
     }
 }

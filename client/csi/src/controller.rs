@@ -1,14 +1,15 @@
 //! The CSI service `Controller`: creates an Ebbtide volume for each PersistentVolumeClaim, with the
 //! claim's capacity as its quota. The volume's path is its CSI id, so the driver has no state.
 
-use crate::cluster::{Cluster, failed};
-use crate::grpc::{InFlight, Result, required};
+use crate::cluster::{Cluster, to_grpc_status};
+use crate::grpc::{InFlightOperations, Result, require_field};
 use crate::messages::{
-    CapacityRange, Confirmed, CreateVolume, Created, DeleteVolume, Expand, Expanded, Validate,
-    Validated, Volume,
+    CapacityRange, ConfirmedCapabilities, CreateVolume, CreateVolumeResponse, DeleteVolume,
+    ExpandVolumeRequest, ExpandVolumeResponse, ValidateCapabilitiesRequest,
+    ValidateCapabilitiesResponse, Volume,
 };
 use crate::rights;
-use crate::settings::{self, Options};
+use crate::settings::{self, MountOptions};
 use ebb_client::{ClientError, FileSystem, InodeId, Owner, XattrMode};
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::user_table::{Change, Limits, VolumeStatus};
@@ -17,16 +18,16 @@ use tonic::Status;
 
 /// Maximum length in bytes of a volume name that is used as it is. A longer name is replaced by its
 /// hash, because CSI allows at most 128 bytes for a volume id.
-const NAME_BYTES_MAX: usize = 48;
+const VOLUME_NAME_BYTES_MAX: usize = 48;
 
 pub(crate) struct Controller {
     cluster: Cluster,
-    in_flight: InFlight,
+    in_flight: InFlightOperations,
 }
 
 /// Returns the volume quota in bytes for the capacity that a claim requests. `u64::MAX` means no
 /// quota.
-fn quota(range: &CapacityRange) -> Result<u64> {
+fn quota_bytes_for_capacity(range: &CapacityRange) -> Result<u64> {
     match (u64::try_from(range.required_bytes), u64::try_from(range.limit_bytes)) {
         (Ok(0), Ok(0)) => Ok(u64::MAX),
         (Ok(0), Ok(most)) => Ok(most),
@@ -37,13 +38,13 @@ fn quota(range: &CapacityRange) -> Result<u64> {
 
 /// Converts a quota in bytes to the capacity that CSI reports. No quota becomes 0, which means
 /// unknown in CSI.
-fn capacity(quota: u64) -> i64 {
+fn capacity_bytes_for_quota(quota: u64) -> i64 {
     i64::try_from(quota).unwrap_or(0)
 }
 
 impl Controller {
     pub(crate) fn new(cluster: Cluster) -> Self {
-        Self { cluster, in_flight: InFlight::default() }
+        Self { cluster, in_flight: InFlightOperations::default() }
     }
 
     /// The volume with this id, if this driver has created it.
@@ -52,29 +53,36 @@ impl Controller {
         Ok(self.cluster.volumes().await?.into_iter().find(|v| v.path == id && is_claimed(v)))
     }
 
-    async fn existing(&self, id: &str) -> Result<VolumeStatus> {
+    async fn find_volume_or_fail(&self, id: &str) -> Result<VolumeStatus> {
         self.find(id).await?.ok_or_else(|| Status::not_found(format!("no claim has made /{id}")))
     }
 
-    pub(crate) async fn create(&self, request: CreateVolume) -> Result<Created> {
+    pub(crate) async fn create(&self, request: CreateVolume) -> Result<CreateVolumeResponse> {
         let CreateVolume { name, capacity: range, capabilities, parameters, content_source } =
             request;
-        required("name", &name)?;
+        require_field("name", &name)?;
         if capabilities.is_empty() || content_source.is_some() {
             return Err(Status::invalid_argument(
                 "a new volume needs capabilities, and has no source",
             ));
         }
-        capabilities.iter().try_for_each(|c| Options::of(c).map(drop))?;
-        let [folder, replicas, durability] =
-            settings::known_values("parameter", &parameters, ["path", "replicas", "durability"])?;
-        let namespace = settings::from_kubernetes(&parameters, "pvc/namespace").unwrap_or_default();
-        required("namespace: start the provisioner with --extra-create-metadata", namespace)?;
-        let is_plain = name.len() <= NAME_BYTES_MAX
+        capabilities.iter().try_for_each(|c| MountOptions::of(c).map(drop))?;
+        let [folder, replicas, durability] = settings::extract_known_settings(
+            "parameter",
+            &parameters,
+            ["path", "replicas", "durability"],
+        )?;
+        let namespace =
+            settings::kubernetes_added_value(&parameters, "pvc/namespace").unwrap_or_default();
+        require_field("namespace: start the provisioner with --extra-create-metadata", namespace)?;
+        let is_plain = name.len() <= VOLUME_NAME_BYTES_MAX
             && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
-        let name = if is_plain { name } else { settings::digest(&name) };
-        let path = format!("{}/{namespace}/{name}", settings::folder(folder.unwrap_or("volumes"))?);
-        let bytes = quota(&range.unwrap_or_default())?;
+        let name = if is_plain { name } else { settings::short_sha256_hex(&name) };
+        let path = format!(
+            "{}/{namespace}/{name}",
+            settings::validate_folder_path(folder.unwrap_or("volumes"))?
+        );
+        let bytes = quota_bytes_for_capacity(&range.unwrap_or_default())?;
 
         let _guard = self.in_flight.begin(&path)?;
         let found = self.find(&path).await?;
@@ -82,16 +90,17 @@ impl Controller {
             return Err(Status::already_exists(format!("/{path} exists with another capacity")));
         }
         if found.is_none() {
-            let (owner, limits) = (rights::owner(namespace), Limits { bytes, ..Limits::default() });
+            let (owner, limits) =
+                (rights::owner_user_of_namespace(namespace), Limits { bytes, ..Limits::default() });
             self.cluster.add_user(&owner).await?;
             let change = Change::CreateVolume { path: path.clone(), owner: Some(owner), limits };
-            self.cluster.change(change).await?;
+            self.cluster.change_user_table(change).await?;
         }
-        let session = self.cluster.session(None).await?;
+        let session = self.cluster.open_session(None).await?;
         let made =
             make_directory(&session.0, &path, [(REPLICAS, replicas), (DURABILITY, durability)])
                 .await;
-        if let Err(e) = made.map_err(failed) {
+        if let Err(e) = made.map_err(to_grpc_status) {
             // After `InvalidArgument` the CSI provisioner doesn't retry, and forgets the volume. So
             // remove the half-created volume now.
             if e.code() == tonic::Code::InvalidArgument && found.is_none() {
@@ -99,16 +108,17 @@ impl Controller {
             }
             return Err(e);
         }
-        let context = [(rights::NAMESPACES.to_owned(), namespace.to_owned())].into();
-        let volume = Volume { capacity_bytes: capacity(bytes), volume_id: path, context };
-        Ok(Created { volume: Some(volume) })
+        let context = [(rights::NAMESPACES_ATTRIBUTE.to_owned(), namespace.to_owned())].into();
+        let volume =
+            Volume { capacity_bytes: capacity_bytes_for_quota(bytes), volume_id: path, context };
+        Ok(CreateVolumeResponse { volume: Some(volume) })
     }
 
     pub(crate) async fn delete(&self, request: DeleteVolume) -> Result<()> {
-        let id = required("volume", &request.volume_id)?;
+        let id = require_field("volume", &request.volume_id)?;
         let _guard = self.in_flight.begin(id)?;
         match self.find(id).await? {
-            Some(_) => self.remove(&self.cluster.session(None).await?.0, id).await,
+            Some(_) => self.remove(&self.cluster.open_session(None).await?.0, id).await,
             None => Ok(()),
         }
     }
@@ -117,31 +127,44 @@ impl Controller {
     /// failure still finds the volume.
     async fn remove(&self, fs: &FileSystem, path: &str) -> Result<()> {
         remove_tree(fs, path).await?;
-        self.cluster.change(Change::DeleteVolume(path.to_owned())).await?;
+        self.cluster.change_user_table(Change::DeleteVolume(path.to_owned())).await?;
         remove_tree(fs, path).await
     }
 
-    pub(crate) async fn expand(&self, request: Expand) -> Result<Expanded> {
-        let id = required("volume", &request.volume_id)?;
+    pub(crate) async fn expand(
+        &self,
+        request: ExpandVolumeRequest,
+    ) -> Result<ExpandVolumeResponse> {
+        let id = require_field("volume", &request.volume_id)?;
         let range = request.capacity.ok_or_else(|| Status::invalid_argument("no capacity"))?;
         let _guard = self.in_flight.begin(id)?;
-        let bytes = quota(&range)?.max(self.existing(id).await?.limits.bytes);
+        let bytes =
+            quota_bytes_for_capacity(&range)?.max(self.find_volume_or_fail(id).await?.limits.bytes);
         let change = Change::Limit { path: id.to_owned(), bytes: Some(bytes), names: None };
-        self.cluster.change(change).await?;
-        Ok(Expanded { capacity_bytes: capacity(bytes).max(range.required_bytes) })
+        self.cluster.change_user_table(change).await?;
+        Ok(ExpandVolumeResponse {
+            capacity_bytes: capacity_bytes_for_quota(bytes).max(range.required_bytes),
+        })
     }
 
-    pub(crate) async fn validate(&self, request: Validate) -> Result<Validated> {
-        let (id, capabilities) = (required("volume", &request.volume_id)?, request.capabilities);
+    pub(crate) async fn validate(
+        &self,
+        request: ValidateCapabilitiesRequest,
+    ) -> Result<ValidateCapabilitiesResponse> {
+        let (id, capabilities) =
+            (require_field("volume", &request.volume_id)?, request.capabilities);
         if capabilities.is_empty() {
             return Err(Status::invalid_argument("the request has no capabilities"));
         }
-        self.existing(id).await?;
-        Ok(match capabilities.iter().find_map(|c| Options::of(c).err()) {
-            Some(why) => Validated { confirmed: None, message: why.message().to_owned() },
-            None => {
-                Validated { confirmed: Some(Confirmed { capabilities }), message: String::new() }
+        self.find_volume_or_fail(id).await?;
+        Ok(match capabilities.iter().find_map(|c| MountOptions::of(c).err()) {
+            Some(why) => {
+                ValidateCapabilitiesResponse { confirmed: None, message: why.message().to_owned() }
             }
+            None => ValidateCapabilitiesResponse {
+                confirmed: Some(ConfirmedCapabilities { capabilities }),
+                message: String::new(),
+            },
         })
     }
 }
@@ -176,6 +199,6 @@ async fn remove_tree(fs: &FileSystem, path: &str) -> Result<()> {
     };
     match removed {
         Err(ClientError::Fs(FsError::NotFound | FsError::Busy)) => Ok(()),
-        removed => removed.map_err(failed),
+        removed => removed.map_err(to_grpc_status),
     }
 }

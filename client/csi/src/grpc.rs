@@ -1,7 +1,7 @@
 //! Serves gRPC on a Unix socket, and routes each call to its handler.
 
 use crate::controller::Controller;
-use crate::messages::{self, Capabilities, Capability, Kind, NodeInfo, PluginInfo};
+use crate::messages::{self, Capabilities, Capability, EnumMessage, NodeInfo, PluginInfo};
 use crate::node::Node;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -52,81 +52,90 @@ pub(crate) fn serve(socket: &Path, name: String, service: Service) -> std::io::R
 async fn route(name: &str, service: &Service, request: hyper::Request<Incoming>) -> Response {
     use Service::{Controller, Node};
     let capabilities_of = |numbers: &[i32]| {
-        let one = |&number| Capability { service: Some(Kind { number }), expansion: None };
+        let one = |&number| Capability { service: Some(EnumMessage { number }), expansion: None };
         Capabilities { all: numbers.iter().map(one).collect() }
     };
     let path = request.uri().path().to_owned();
     match (path.trim_start_matches("/csi.v1."), service) {
-        ("Identity/Probe", _) => constant(request, ()).await,
+        ("Identity/Probe", _) => reply_with_constant(request, ()).await,
         ("Identity/GetPluginInfo", _) => {
             let vendor_version = env!("CARGO_PKG_VERSION").to_owned();
-            constant(request, PluginInfo { name: name.to_owned(), vendor_version }).await
+            reply_with_constant(request, PluginInfo { name: name.to_owned(), vendor_version }).await
         }
         ("Identity/GetPluginCapabilities", _) => {
             let mut plugin = capabilities_of(&[messages::CONTROLLER_SERVICE]);
-            let expansion = Some(Kind { number: messages::ONLINE_EXPANSION });
+            let expansion = Some(EnumMessage { number: messages::ONLINE_EXPANSION });
             plugin.all.push(Capability { service: None, expansion });
-            constant(request, plugin).await
+            reply_with_constant(request, plugin).await
         }
         ("Controller/ControllerGetCapabilities", Controller(_)) => {
             let all = capabilities_of(&[messages::CREATE_DELETE_VOLUME, messages::EXPAND_VOLUME]);
-            constant(request, all).await
+            reply_with_constant(request, all).await
         }
-        ("Controller/CreateVolume", Controller(c)) => unary(request, |r| c.create(r)).await,
-        ("Controller/DeleteVolume", Controller(c)) => unary(request, |r| c.delete(r)).await,
+        ("Controller/CreateVolume", Controller(c)) => {
+            handle_unary_call(request, |r| c.create(r)).await
+        }
+        ("Controller/DeleteVolume", Controller(c)) => {
+            handle_unary_call(request, |r| c.delete(r)).await
+        }
         ("Controller/ControllerExpandVolume", Controller(c)) => {
-            unary(request, |r| c.expand(r)).await
+            handle_unary_call(request, |r| c.expand(r)).await
         }
         ("Controller/ValidateVolumeCapabilities", Controller(c)) => {
-            unary(request, |r| c.validate(r)).await
+            handle_unary_call(request, |r| c.validate(r)).await
         }
         ("Node/NodeGetCapabilities", Node(_)) => {
-            constant(request, capabilities_of(&[messages::GET_VOLUME_STATS])).await
+            reply_with_constant(request, capabilities_of(&[messages::GET_VOLUME_STATS])).await
         }
         ("Node/NodeGetInfo", Node(n)) => {
-            constant(request, NodeInfo { node_id: n.machine.clone() }).await
+            reply_with_constant(request, NodeInfo { node_id: n.machine.clone() }).await
         }
-        ("Node/NodePublishVolume", Node(n)) => unary(request, |r| n.publish(r)).await,
-        ("Node/NodeUnpublishVolume", Node(n)) => unary(request, |r| n.unpublish(r)).await,
-        ("Node/NodeGetVolumeStats", Node(n)) => unary(request, |r| n.stats(r)).await,
+        ("Node/NodePublishVolume", Node(n)) => handle_unary_call(request, |r| n.publish(r)).await,
+        ("Node/NodeUnpublishVolume", Node(n)) => {
+            handle_unary_call(request, |r| n.unpublish(r)).await
+        }
+        ("Node/NodeGetVolumeStats", Node(n)) => handle_unary_call(request, |r| n.stats(r)).await,
         _ => Status::unimplemented(path).into_http(),
     }
 }
 
-async fn constant(
+async fn reply_with_constant(
     request: hyper::Request<Incoming>,
     reply: impl Message + 'static + Clone,
 ) -> Response {
-    unary(request, |(): ()| std::future::ready(Ok(reply.clone()))).await
+    handle_unary_call(request, |(): ()| std::future::ready(Ok(reply.clone()))).await
 }
 
-async fn unary<Q, R, F>(request: hyper::Request<Incoming>, call: impl Fn(Q) -> F) -> Response
+async fn handle_unary_call<Q, R, F>(
+    request: hyper::Request<Incoming>,
+    call: impl Fn(Q) -> F,
+) -> Response
 where
     Q: Message + Default + 'static,
     R: Message + 'static,
     F: Future<Output = Result<R>>,
 {
     let mut grpc = tonic::server::Grpc::new(tonic_prost::ProstCodec::<R, Q>::default());
-    grpc.unary(Unary(call), request).await
+    grpc.unary(UnaryHandler(call), request).await
 }
 
-struct Unary<C>(C);
+struct UnaryHandler<C>(C);
 
 impl<Q, R, F: Future<Output = Result<R>>, C: Fn(Q) -> F> tonic::server::UnaryService<Q>
-    for Unary<C>
+    for UnaryHandler<C>
 {
     type Response = R;
-    type Future = Reply<F>;
+    type Future = ErrorLoggingFuture<F>;
 
-    fn call(&mut self, request: tonic::Request<Q>) -> Reply<F> {
-        Reply(Box::pin(self.0(request.into_inner())))
+    fn call(&mut self, request: tonic::Request<Q>) -> ErrorLoggingFuture<F> {
+        ErrorLoggingFuture(Box::pin(self.0(request.into_inner())))
     }
 }
 
 /// Wraps the future of a gRPC handler, and logs the error if the handler fails.
-struct Reply<F>(Pin<Box<F>>);
+struct ErrorLoggingFuture<F>(Pin<Box<F>>);
 
-impl<R, F: Future<Output = Result<R>>> Future for Reply<F> {
+impl<R, F: Future<Output = Result<R>>> Future for ErrorLoggingFuture<F> {
     type Output = Result<tonic::Response<R>>;
 
     fn poll(
@@ -139,7 +148,7 @@ impl<R, F: Future<Output = Result<R>>> Future for Reply<F> {
 }
 
 /// Returns the value of a required field. Fails if it is empty.
-pub(crate) fn required<'a>(field: &str, value: &'a str) -> Result<&'a str> {
+pub(crate) fn require_field<'a>(field: &str, value: &'a str) -> Result<&'a str> {
     match value {
         "" => Err(Status::invalid_argument(format!("the request has no {field}"))),
         _ => Ok(value),
@@ -148,12 +157,12 @@ pub(crate) fn required<'a>(field: &str, value: &'a str) -> Result<&'a str> {
 
 /// The volumes or target paths for which a call is in progress.
 #[derive(Default)]
-pub(crate) struct InFlight(Mutex<HashSet<String>>);
+pub(crate) struct InFlightOperations(Mutex<HashSet<String>>);
 
 /// Marks a volume or target path as in use by a gRPC call, until this guard is dropped.
-pub(crate) struct InFlightGuard<'a>(&'a InFlight, String);
+pub(crate) struct InFlightGuard<'a>(&'a InFlightOperations, String);
 
-impl InFlight {
+impl InFlightOperations {
     /// Marks the volume or target path `name` as in use. Fails with `Aborted` if another gRPC call
     /// is in progress for that name.
     pub(crate) fn begin(&self, name: &str) -> Result<InFlightGuard<'_>> {

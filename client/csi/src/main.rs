@@ -34,11 +34,11 @@ use std::sync::atomic::AtomicBool;
 #[command(version)]
 enum Command {
     /// Make, grow and delete volumes
-    Controller(Common),
+    Controller(CommonArgs),
     /// Mount volumes on this machine; needs root
     Node {
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
         /// This machine's name in Kubernetes
         #[arg(long)]
         machine: String,
@@ -64,7 +64,7 @@ enum Command {
 }
 
 #[derive(Args)]
-struct Common {
+struct CommonArgs {
     /// The driver's name
     #[arg(long, default_value = "csi.ebbtide.dev")]
     name: String,
@@ -79,14 +79,15 @@ struct Common {
     key_file: PathBuf,
 }
 
-impl Common {
+impl CommonArgs {
     fn cluster(&self) -> Result<cluster::Cluster, Box<dyn Error>> {
-        let key = ebb_dataplane_protocol::auth::ClusterKey::from_hex(&secret(&self.key_file)?)?;
+        let key =
+            ebb_dataplane_protocol::auth::ClusterKey::from_hex(&read_secret_file(&self.key_file)?)?;
         Ok(cluster::Cluster::new(&self.cluster, key))
     }
 }
 
-fn secret(file: &Path) -> Result<String, String> {
+fn read_secret_file(file: &Path) -> Result<String, String> {
     match std::fs::read_to_string(file) {
         Ok(text) if text.trim().len() >= 16 => Ok(text.trim().to_owned()),
         Ok(_) => Err(format!("{}: a secret has 16 characters at least", file.display())),
@@ -96,7 +97,7 @@ fn secret(file: &Path) -> Result<String, String> {
 
 /// Installs a seccomp profile atomically: a pod that starts meanwhile finds the old profile or the
 /// new one.
-fn install(profile: &Path, directory: &Path) -> std::io::Result<()> {
+fn install_seccomp_profile(profile: &Path, directory: &Path) -> std::io::Result<()> {
     let place = directory.join(profile.file_name().unwrap_or_default());
     std::fs::create_dir_all(directory)?;
     std::fs::write(place.with_extension("new"), std::fs::read(profile)?)?;
@@ -112,7 +113,7 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
         || tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     match command {
         Command::Mounter { directory, secret_file } => {
-            Ok(mounter::run(&directory, &secret(&secret_file)?, &is_stopping)?)
+            Ok(mounter::run(&directory, &read_secret_file(&secret_file)?, &is_stopping)?)
         }
         Command::Controller(common) => runtime()?.block_on(async {
             let service =
@@ -124,14 +125,16 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
         Command::Node { common, machine, kubelet, secret_file, seccomp } => {
             let kubelet =
                 kubelet.canonicalize().map_err(|e| format!("{}: {e}", kubelet.display()))?;
-            seccomp.map(|profile| install(&profile, &kubelet.join("seccomp"))).transpose()?;
+            seccomp
+                .map(|profile| install_seccomp_profile(&profile, &kubelet.join("seccomp")))
+                .transpose()?;
             let (runtime, supervisor) = (runtime()?, Arc::new(supervisor::Supervisor::default()));
             let _inside = runtime.enter();
             let mounts = kubelet.join("plugins").join(&common.name).join("mounts");
             let node =
                 node::Node::start(common.cluster()?, Arc::clone(&supervisor), machine, mounts)?;
             grpc::serve(&common.socket, common.name.clone(), grpc::Service::Node(node))?;
-            supervisor.run(&kubelet.join("pods"), &secret(&secret_file)?, &is_stopping)
+            supervisor.run(&kubelet.join("pods"), &read_secret_file(&secret_file)?, &is_stopping)
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-pub(crate) type Texts = HashMap<String, String>;
+pub(crate) type StringMap = HashMap<String, String>;
 
 macro_rules! messages {
     ($($(#[$doc:meta])* $name:ident { $($field:ident: $type:ty = ($($how:tt)*),)* })*) => {$(
@@ -26,17 +26,17 @@ messages! {
     }
     /// One capability of the driver. This is a protobuf `oneof`: exactly one field is set.
     Capability {
-        service: Option<Kind> = (message, optional, tag = "1"),
-        expansion: Option<Kind> = (message, optional, tag = "2"),
+        service: Option<EnumMessage> = (message, optional, tag = "1"),
+        expansion: Option<EnumMessage> = (message, optional, tag = "2"),
     }
     /// Stands for each CSI message whose only field is an enum, such as a capability's type or a
     /// volume's access mode.
-    Kind {
+    EnumMessage {
         number: i32 = (int32, tag = "1"),
     }
     VolumeCapability {
         mount: Option<MountVolume> = (message, optional, tag = "2"),
-        access_mode: Option<Kind> = (message, optional, tag = "3"),
+        access_mode: Option<EnumMessage> = (message, optional, tag = "3"),
     }
     MountVolume {
         fs_type: String = (string, tag = "1"),
@@ -50,57 +50,57 @@ messages! {
         name: String = (string, tag = "1"),
         capacity: Option<CapacityRange> = (message, optional, tag = "2"),
         capabilities: Vec<VolumeCapability> = (message, repeated, tag = "3"),
-        parameters: Texts = (map = "string, string", tag = "4"),
+        parameters: StringMap = (map = "string, string", tag = "4"),
         content_source: Option<Vec<u8>> = (bytes = "vec", optional, tag = "6"),
     }
-    Created {
+    CreateVolumeResponse {
         volume: Option<Volume> = (message, optional, tag = "1"),
     }
     Volume {
         capacity_bytes: i64 = (int64, tag = "1"),
         volume_id: String = (string, tag = "2"),
-        context: Texts = (map = "string, string", tag = "3"),
+        context: StringMap = (map = "string, string", tag = "3"),
     }
     DeleteVolume {
         volume_id: String = (string, tag = "1"),
     }
-    Validate {
+    ValidateCapabilitiesRequest {
         volume_id: String = (string, tag = "1"),
         capabilities: Vec<VolumeCapability> = (message, repeated, tag = "3"),
     }
-    Validated {
-        confirmed: Option<Confirmed> = (message, optional, tag = "1"),
+    ValidateCapabilitiesResponse {
+        confirmed: Option<ConfirmedCapabilities> = (message, optional, tag = "1"),
         message: String = (string, tag = "2"),
     }
-    Confirmed {
+    ConfirmedCapabilities {
         capabilities: Vec<VolumeCapability> = (message, repeated, tag = "2"),
     }
-    Expand {
+    ExpandVolumeRequest {
         volume_id: String = (string, tag = "1"),
         capacity: Option<CapacityRange> = (message, optional, tag = "2"),
     }
-    Expanded {
+    ExpandVolumeResponse {
         capacity_bytes: i64 = (int64, tag = "1"),
     }
     NodeInfo {
         node_id: String = (string, tag = "1"),
     }
-    Publish {
+    PublishVolumeRequest {
         volume_id: String = (string, tag = "1"),
         target_path: String = (string, tag = "4"),
         capability: Option<VolumeCapability> = (message, optional, tag = "5"),
         readonly: bool = (bool, tag = "6"),
-        context: Texts = (map = "string, string", tag = "8"),
+        context: StringMap = (map = "string, string", tag = "8"),
     }
     /// The request of NodeUnpublishVolume and of NodeGetVolumeStats.
-    Published {
+    PublishedVolumeRequest {
         volume_id: String = (string, tag = "1"),
         target_path: String = (string, tag = "2"),
     }
-    Stats {
-        usage: Vec<Usage> = (message, repeated, tag = "1"),
+    VolumeStatsResponse {
+        usage: Vec<VolumeUsage> = (message, repeated, tag = "1"),
     }
-    Usage {
+    VolumeUsage {
         available: i64 = (int64, tag = "1"),
         total: i64 = (int64, tag = "2"),
         used: i64 = (int64, tag = "3"),
@@ -118,7 +118,7 @@ pub(crate) const EXPAND_VOLUME: i32 = 9;
 pub(crate) const GET_VOLUME_STATS: i32 = 2;
 /// The numbers in `csi.proto` of the read-only access modes: SINGLE_NODE_READER_ONLY and
 /// MULTI_NODE_READER_ONLY.
-pub(crate) const READER_ONLY: [i32; 2] = [2, 3];
+pub(crate) const READ_ONLY_ACCESS_MODES: [i32; 2] = [2, 3];
 /// The numbers in `csi.proto` of the units in which a volume's usage is reported.
-pub(crate) const BYTES: i32 = 1;
-pub(crate) const INODES: i32 = 2;
+pub(crate) const USAGE_UNIT_BYTES: i32 = 1;
+pub(crate) const USAGE_UNIT_INODES: i32 = 2;

@@ -3,7 +3,7 @@
 //! (R139). The mounter never closes its socket to the plugin, because the plugin would conclude
 //! that the mounter has died.
 
-use crate::servers::{Message, POLL_MS, SOCKET, Servers};
+use crate::servers::{MOUNTER_SOCKET_NAME, Message, MountServerTable, POLL_INTERVAL_MS};
 use ebb_fuse::driver::Link;
 use rustix::net::SocketAddrUnix;
 use std::io;
@@ -14,9 +14,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// no mounts, or the node plugin has agreed to take the mounts over.
 pub(crate) fn run(directory: &Path, secret: &str, is_stopping: &AtomicBool) -> io::Result<()> {
     std::env::set_current_dir(directory)?;
-    let _ = std::fs::remove_file(SOCKET);
-    let listener = Link::listen(&SocketAddrUnix::new(SOCKET)?)?;
-    let (mut servers, mut plugin) = (Servers::default(), None::<Link>);
+    let _ = std::fs::remove_file(MOUNTER_SOCKET_NAME);
+    let listener = Link::listen(&SocketAddrUnix::new(MOUNTER_SOCKET_NAME)?)?;
+    let (mut servers, mut plugin) = (MountServerTable::default(), None::<Link>);
     loop {
         let is_stopping = is_stopping.load(Ordering::Relaxed);
         if is_stopping && servers.is_empty() {
@@ -24,11 +24,11 @@ pub(crate) fn run(directory: &Path, secret: &str, is_stopping: &AtomicBool) -> i
         }
         let failed = servers.supervise(true);
         let Some(link) = &plugin else {
-            plugin = listener.is_ready(POLL_MS).then(|| listener.accept().ok()).flatten();
+            plugin = listener.is_ready(POLL_INTERVAL_MS).then(|| listener.accept().ok()).flatten();
             if let Some(link) = &plugin {
                 // Ignore errors: if the plugin has died, the next `receive` reports it.
                 let _ = link.send(&Message::Hello(secret.to_owned()), &[]);
-                servers.send(&servers.ids(), link);
+                servers.send(&servers.connected_mount_ids(), link);
                 let _ = link.send(&Message::Listed, &[]);
             }
             continue;
@@ -36,10 +36,10 @@ pub(crate) fn run(directory: &Path, secret: &str, is_stopping: &AtomicBool) -> i
         let said =
             failed.into_iter().map(Message::Failed).chain(is_stopping.then_some(Message::MayIGo));
         said.for_each(|message| drop(link.send(&message, &[])));
-        match link.is_ready(POLL_MS).then(|| link.receive()) {
+        match link.is_ready(POLL_INTERVAL_MS).then(|| link.receive()) {
             Some(Some((Message::Mount(mount), descriptors))) => servers.add(mount, descriptors),
             Some(Some((Message::Go, _))) => {
-                servers.stop();
+                servers.kill_all_servers();
                 return Ok(());
             }
             Some(None) => plugin = None,

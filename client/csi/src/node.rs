@@ -3,12 +3,14 @@
 //! Pods of one user share a volume's FUSE mount, and so its page cache. The kernel's mount table is
 //! the only state: it shows which pods use a mount, and which jobs they have.
 
-use crate::cluster::{Cluster, failed};
-use crate::grpc::{InFlight, Result, required};
-use crate::messages::{self, Publish, Published, Stats, Usage};
-use crate::rights::{self, Access};
+use crate::cluster::{Cluster, to_grpc_status};
+use crate::grpc::{InFlightOperations, Result, require_field};
+use crate::messages::{
+    self, PublishVolumeRequest, PublishedVolumeRequest, VolumeStatsResponse, VolumeUsage,
+};
+use crate::rights::{self, PodAccess};
 use crate::servers::Mount;
-use crate::settings::{self, Options, digest, from_kubernetes};
+use crate::settings::{self, MountOptions, kubernetes_added_value, short_sha256_hex};
 use crate::supervisor::Supervisor;
 use ebb_client::{JobInfo, Journal, SetAttr};
 use ebb_fuse::MountConfig;
@@ -29,25 +31,25 @@ use tonic::Status;
 
 /// Lifetime of a pod's job (its scratch directory) after each renewal. The job expires if the pod's
 /// machine stops renewing it.
-const JOB_HOLD: Duration = Duration::from_secs(3_600);
+const JOB_LIFETIME_PER_RENEWAL: Duration = Duration::from_secs(3_600);
 /// Lifetime of a newly created job, which covers the time until the job is mounted into its pod and
 /// first renewed.
-const NEW_JOB_HOLD: Duration = Duration::from_secs(300);
+const NEW_JOB_LIFETIME: Duration = Duration::from_secs(300);
 /// Interval for renewing the jobs, and for removing unused mounts.
-const RENEW_EVERY: Duration = Duration::from_secs(60);
+const JOB_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// The size in bytes that is reported to Kubernetes for a volume without a quota.
-const UNLIMITED: u64 = 1 << 50;
+const UNLIMITED_CAPACITY_BYTES: u64 = 1 << 50;
 
 pub(crate) struct Node {
     pub(crate) machine: String,
     cluster: Cluster,
     supervisor: Arc<Supervisor>,
     /// The directory that contains the mount points of this machine's FUSE mounts.
-    mounts: PathBuf,
-    in_flight: InFlight,
+    mount_points_dir: PathBuf,
+    in_flight: InFlightOperations,
     /// Mount points that running publish calls are about to use, and that therefore must not be
     /// unmounted. FUSE mounts are created and removed under this lock.
-    reserved: Mutex<Vec<Weak<PathBuf>>>,
+    reserved_mount_points: Mutex<Vec<Weak<PathBuf>>>,
 }
 
 fn internal_error(e: impl std::fmt::Display) -> Status {
@@ -62,7 +64,7 @@ fn mounted_at(path: &Path) -> Option<Mounted> {
 
 /// Returns the number of the job whose directory a bind mount shows. `root` is the bind mount's
 /// source directory, from the mount table.
-fn job_of(root: &str) -> Option<u64> {
+fn job_number_of_mount_source(root: &str) -> Option<u64> {
     // Use only the first component below the jobs directory. With a Kubernetes `subPath`, `root`
     // has further components, whose names the pod chooses and could make look like another job.
     let below = root.strip_prefix('/')?.strip_prefix(JOBS_PATH)?.strip_prefix('/')?;
@@ -71,14 +73,14 @@ fn job_of(root: &str) -> Option<u64> {
 
 /// Returns a request's target path in canonical form, so that it can be compared with the mount
 /// table.
-fn target_of(volume_id: &str, path: &str) -> Result<PathBuf> {
-    required("volume", volume_id)?;
-    let path = Path::new(required("path", path)?);
+fn canonical_target_path(volume_id: &str, path: &str) -> Result<PathBuf> {
+    require_field("volume", volume_id)?;
+    let path = Path::new(require_field("path", path)?);
     let parent = path.parent().and_then(|parent| parent.canonicalize().ok());
     Ok(parent.zip(path.file_name()).map_or(path.to_owned(), |(parent, name)| parent.join(name)))
 }
 
-fn detach(path: &Path) -> Result<()> {
+fn unmount_lazily(path: &Path) -> Result<()> {
     while mounted_at(path).is_some() {
         umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).map_err(internal_error)?;
     }
@@ -88,7 +90,7 @@ fn detach(path: &Path) -> Result<()> {
 /// Bind-mounts the directory `folder` of the FUSE mount `source` at `target`. Blocks until the FUSE
 /// server answers. Symbolic links are not followed, because a user could create a link to a
 /// directory of the host.
-fn bind(source: &Path, folder: &str, target: &Path) -> io::Result<()> {
+fn bind_mount_folder(source: &Path, folder: &str, target: &Path) -> io::Result<()> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = rustix::fs::open(source, flags, Mode::empty())?;
     let inside = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
@@ -106,35 +108,42 @@ impl Node {
         cluster: Cluster,
         supervisor: Arc<Supervisor>,
         machine: String,
-        mounts: PathBuf,
+        mount_points_dir: PathBuf,
     ) -> io::Result<Arc<Self>> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&mounts)?;
-        let (in_flight, reserved) = Default::default();
-        let node = Arc::new(Self { machine, cluster, supervisor, mounts, in_flight, reserved });
+        DirBuilder::new().recursive(true).mode(0o700).create(&mount_points_dir)?;
+        let (in_flight, reserved_mount_points) = Default::default();
+        let node = Arc::new(Self {
+            machine,
+            cluster,
+            supervisor,
+            mount_points_dir,
+            in_flight,
+            reserved_mount_points,
+        });
         let own = Arc::clone(&node);
         tokio::spawn(async move {
             loop {
                 own.renew_jobs().await;
-                own.remove_unused();
-                tokio::time::sleep(RENEW_EVERY).await;
+                own.remove_unused_mounts();
+                tokio::time::sleep(JOB_RENEWAL_INTERVAL).await;
             }
         });
         Ok(node)
     }
 
-    fn reserved(&self) -> MutexGuard<'_, Vec<Weak<PathBuf>>> {
-        self.reserved.lock().unwrap_or_else(PoisonError::into_inner)
+    fn reserved_mount_points(&self) -> MutexGuard<'_, Vec<Weak<PathBuf>>> {
+        self.reserved_mount_points.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Handles `NodePublishVolume`: mounts a volume at a pod's target path. It is idempotent,
     /// because the kubelet repeats the call as long as the pod runs.
-    pub(crate) async fn publish(&self, request: Publish) -> Result<()> {
-        let target = target_of(&request.volume_id, &request.target_path)?;
-        let mut options = Options::of(&request.capability.clone().unwrap_or_default())?;
+    pub(crate) async fn publish(&self, request: PublishVolumeRequest) -> Result<()> {
+        let target = canonical_target_path(&request.volume_id, &request.target_path)?;
+        let mut options = MountOptions::of(&request.capability.clone().unwrap_or_default())?;
         options.read_only |= request.readonly;
         let _guard = self.in_flight.begin(&request.target_path)?;
-        let (existing, ids) = (mounted_at(&target), self.supervisor.ids());
-        let device = |id: &String| Some(mounted_at(&self.mounts.join(id))?.device);
+        let (existing, ids) = (mounted_at(&target), self.supervisor.connected_mount_ids());
+        let device = |id: &String| Some(mounted_at(&self.mount_points_dir.join(id))?.device);
         if let Some(existing) = &existing
             && ids
                 .iter()
@@ -146,18 +155,20 @@ impl Node {
             let why = format!("no mounter runs on {}: see the pods of Ebbtide", self.machine);
             return Err(Status::unavailable(why));
         }
-        let access = match from_kubernetes(&request.context, "ephemeral") {
-            Some("true") => self.job(&request).await?,
+        let access = match kubernetes_added_value(&request.context, "ephemeral") {
+            Some("true") => self.begin_or_find_pod_job(&request).await?,
             _ => {
                 let needed = if options.read_only { Right::Read } else { Right::Write };
-                rights::admit(&self.cluster, &request.volume_id, &request.context, needed).await?
+                rights::authorize_pod(&self.cluster, &request.volume_id, &request.context, needed)
+                    .await?
             }
         };
-        let token = self.cluster.token(&access.user, &access.volume, options.read_only).await?;
-        let source = self.source(&access, token.text(), options)?;
+        let token =
+            self.cluster.token_for_volume(&access.user, &access.volume, options.read_only).await?;
+        let source = self.find_or_create_fuse_mount(&access, token.text(), options)?;
         // If the target still has a mount, that mount is dead: its descriptors were lost. A
         // container sees the new mount when it restarts.
-        detach(&target)?;
+        unmount_lazily(&target)?;
         if let Some((dead, pod)) = existing.zip(target.ancestors().nth(4)) {
             // Also detach the `subPath` bind mounts of the dead mount, because the kubelet
             // recreates a `subPath` mount only if it is gone.
@@ -167,56 +178,64 @@ impl Node {
             mount_table()
                 .iter()
                 .filter(|(at, m)| is_dead(at, m))
-                .try_for_each(|(at, _)| detach(at))?;
+                .try_for_each(|(at, _)| unmount_lazily(at))?;
         }
         let folder = access.folder.clone();
-        let bound = tokio::task::spawn_blocking(move || bind(&source, &folder, &target)).await;
+        let bound =
+            tokio::task::spawn_blocking(move || bind_mount_folder(&source, &folder, &target)).await;
         bound.map_err(internal_error)?.map_err(|e| {
-            self.remove_unused();
+            self.remove_unused_mounts();
             internal_error(format!("cannot mount /{}: {e}; see the mounter's log", access.folder))
         })
     }
 
     /// Begins the job (a scratch directory) that backs a pod's ephemeral inline volume, or finds
     /// the job if an earlier call began it.
-    async fn job(&self, request: &Publish) -> Result<Access> {
-        let hints = settings::hints(&request.context)?;
-        let user = rights::user(&request.context);
+    async fn begin_or_find_pod_job(&self, request: &PublishVolumeRequest) -> Result<PodAccess> {
+        let hints = settings::parse_job_hints(&request.context)?;
+        let user = rights::user_name_of_pod(&request.context);
         let user = user.ok_or_else(|| Status::invalid_argument("the request names no pod"))?;
         self.cluster.add_user(&user).await?;
-        let token = self.cluster.token(&user, JOBS_PATH, false).await?;
-        let session = self.cluster.session(Some(token)).await?;
+        let token = self.cluster.token_for_volume(&user, JOBS_PATH, false).await?;
+        let session = self.cluster.open_session(Some(token)).await?;
         // The job's label includes a hash of the volume id, which differs for each pod and survives
         // a reboot. So a repeated call finds the same job.
         let (pod, id) = (
-            from_kubernetes(&request.context, "pod.name").unwrap_or_default(),
-            digest(&request.volume_id),
+            kubernetes_added_value(&request.context, "pod.name").unwrap_or_default(),
+            short_sha256_hex(&request.volume_id),
         );
         let label = format!("{POD_LABEL}{}.{}", pod.get(..40).unwrap_or(pod), &id[..12]);
         let (cluster, is_it) =
             (session.0.cluster(), |job: &JobInfo| job.label == label && !job.has_ended);
-        let job = match cluster.jobs().await.map_err(failed)?.into_iter().find(is_it) {
-            Some(job) => cluster.hold_job(job.number, JOB_HOLD).await,
-            None => cluster.begin_job(&label, hints, NEW_JOB_HOLD).await,
+        let job = match cluster.jobs().await.map_err(to_grpc_status)?.into_iter().find(is_it) {
+            Some(job) => cluster.hold_job(job.number, JOB_LIFETIME_PER_RENEWAL).await,
+            None => cluster.begin_job(&label, hints, NEW_JOB_LIFETIME).await,
         };
-        let job = job.map_err(failed)?;
+        let job = job.map_err(to_grpc_status)?;
         let open = SetAttr { mode: Some(0o777), ..SetAttr::default() };
-        session.0.setattr(job.dir, open).await.map_err(failed)?;
+        session.0.setattr(job.dir, open).await.map_err(to_grpc_status)?;
         let folder = job.path().trim_start_matches('/').to_owned();
-        Ok(Access { user, volume: JOBS_PATH.to_owned(), folder })
+        Ok(PodAccess { user, volume: JOBS_PATH.to_owned(), folder })
     }
 
     /// Finds or makes a FUSE mount with this token and these options, and returns its mount point.
     /// The mount is not removed while the returned value lives.
-    fn source(&self, access: &Access, token: String, options: Options) -> Result<Arc<PathBuf>> {
-        let (mut reserved, kind) = (self.reserved(), digest(&format!("{token} {options:?}")));
-        let ids = self.supervisor.ids().unwrap_or_default().into_iter();
-        let mut points = ids.filter(|id| id.starts_with(&kind)).map(|id| self.mounts.join(id));
+    fn find_or_create_fuse_mount(
+        &self,
+        access: &PodAccess,
+        token: String,
+        options: MountOptions,
+    ) -> Result<Arc<PathBuf>> {
+        let (mut reserved_mount_points, kind) =
+            (self.reserved_mount_points(), short_sha256_hex(&format!("{token} {options:?}")));
+        let ids = self.supervisor.connected_mount_ids().unwrap_or_default().into_iter();
+        let mut points =
+            ids.filter(|id| id.starts_with(&kind)).map(|id| self.mount_points_dir.join(id));
         let point = match points.find(|point| mounted_at(point).is_some()) {
             Some(point) => point,
             None => {
                 let id = format!("{kind}-{}", ebb_client::first_number());
-                let point = self.mounts.join(&id);
+                let point = self.mount_points_dir.join(&id);
                 let (journal, config) =
                     (Journal::new_file().map_err(internal_error)?, MountConfig::new(&point));
                 std::fs::create_dir(&point).map_err(internal_error)?;
@@ -229,42 +248,50 @@ impl Node {
             }
         };
         let point = Arc::new(point);
-        reserved.push(Arc::downgrade(&point));
+        reserved_mount_points.push(Arc::downgrade(&point));
         Ok(point)
     }
 
     /// Unmounts the FUSE mounts that no pod uses. Their servers then exit by themselves.
-    fn remove_unused(&self) {
-        let mut reserved = self.reserved();
-        reserved.retain(|point| point.strong_count() > 0);
-        // Read `reserved` before the mount table. A publish call that ends between the two reads
-        // has made its bind mount by then, so a mount in use always appears in one of the two.
+    fn remove_unused_mounts(&self) {
+        let mut reserved_mount_points = self.reserved_mount_points();
+        reserved_mount_points.retain(|point| point.strong_count() > 0);
+        // Read `reserved_mount_points` before the mount table. A publish call that ends between the
+        // two reads has made its bind mount by then, so a mount in use always appears in one of the
+        // two.
         let (pinned, table) =
-            (Vec::from_iter(reserved.iter().filter_map(Weak::upgrade)), mount_table());
-        for point in
-            std::fs::read_dir(&self.mounts).into_iter().flatten().flatten().map(|e| e.path())
+            (Vec::from_iter(reserved_mount_points.iter().filter_map(Weak::upgrade)), mount_table());
+        for point in std::fs::read_dir(&self.mount_points_dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .map(|e| e.path())
         {
             let device = table.iter().find(|(at, _)| *at == point).map(|(_, m)| &m.device);
             let is_used = table.iter().any(|(at, m)| Some(&m.device) == device && *at != point);
-            if !is_used && pinned.iter().all(|pinned| **pinned != point) && detach(&point).is_ok() {
+            if !is_used
+                && pinned.iter().all(|pinned| **pinned != point)
+                && unmount_lazily(&point).is_ok()
+            {
                 let _ = std::fs::remove_dir(point);
             }
         }
     }
 
-    pub(crate) async fn unpublish(&self, request: Published) -> Result<()> {
-        let target = target_of(&request.volume_id, &request.target_path)?;
+    pub(crate) async fn unpublish(&self, request: PublishedVolumeRequest) -> Result<()> {
+        let target = canonical_target_path(&request.volume_id, &request.target_path)?;
         let _guard = self.in_flight.begin(&request.target_path)?;
-        let job = mounted_at(&target).and_then(|existing| job_of(&existing.root));
-        detach(&target)?;
+        let job =
+            mounted_at(&target).and_then(|existing| job_number_of_mount_source(&existing.root));
+        unmount_lazily(&target)?;
         match std::fs::remove_dir(&target) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(internal_error(e)),
-            _ => self.remove_unused(),
+            _ => self.remove_unused_mounts(),
         }
         // End the pod's job, but don't fail if the cluster is unreachable: the pod must be removed
         // anyway, and the job then expires by itself.
         if let Some(job) = job
-            && let Ok(session) = self.cluster.session(None).await
+            && let Ok(session) = self.cluster.open_session(None).await
             && let Err(error) = session.0.cluster().end_job(job).await
         {
             tracing::warn!(job, %error, "cannot end a pod's job");
@@ -276,48 +303,71 @@ impl Node {
     /// belong to different users.
     async fn renew_jobs(&self) {
         let table = mount_table();
-        let own = table.iter().filter(|(at, _)| at.starts_with(&self.mounts));
+        let own = table.iter().filter(|(at, _)| at.starts_with(&self.mount_points_dir));
         let own = Vec::from_iter(own.map(|(_, mounted)| &mounted.device));
         let jobs = table
             .iter()
             .filter(|(_, m)| own.contains(&&m.device))
-            .filter_map(|(_, m)| job_of(&m.root));
+            .filter_map(|(_, m)| job_number_of_mount_source(&m.root));
         let jobs = Vec::from_iter(jobs);
         if !jobs.is_empty()
-            && let Ok(session) = self.cluster.session(None).await
+            && let Ok(session) = self.cluster.open_session(None).await
         {
             for job in jobs {
-                if let Err(error) = session.0.cluster().hold_job(job, JOB_HOLD).await {
+                if let Err(error) =
+                    session.0.cluster().hold_job(job, JOB_LIFETIME_PER_RENEWAL).await
+                {
                     tracing::warn!(job, %error, "cannot hold a pod's job");
                 }
             }
         }
     }
 
-    pub(crate) async fn stats(&self, request: Published) -> Result<Stats> {
-        let target = target_of(&request.volume_id, &request.target_path)?;
+    pub(crate) async fn stats(
+        &self,
+        request: PublishedVolumeRequest,
+    ) -> Result<VolumeStatsResponse> {
+        let target = canonical_target_path(&request.volume_id, &request.target_path)?;
         let missing = || Status::not_found(format!("no volume is at {}", request.target_path));
         let existing = mounted_at(&target).ok_or_else(missing)?;
         let usage = |unit, used: u64, most: u64| {
-            let [used, total] = [used, most].map(|n| n.min(UNLIMITED) as i64);
-            Usage { available: (total - used).max(0), total, used, unit }
+            let [used, total] = [used, most].map(|n| n.min(UNLIMITED_CAPACITY_BYTES) as i64);
+            VolumeUsage { available: (total - used).max(0), total, used, unit }
         };
-        if let Some(number) = job_of(&existing.root) {
-            let jobs =
-                self.cluster.session(None).await?.0.cluster().jobs().await.map_err(failed)?;
+        if let Some(number) = job_number_of_mount_source(&existing.root) {
+            let jobs = self
+                .cluster
+                .open_session(None)
+                .await?
+                .0
+                .cluster()
+                .jobs()
+                .await
+                .map_err(to_grpc_status)?;
             let job = jobs.iter().find(|job| job.number == number).ok_or_else(missing)?;
-            return Ok(Stats { usage: vec![usage(messages::BYTES, job.peak_bytes, UNLIMITED)] });
+            return Ok(VolumeStatsResponse {
+                usage: vec![usage(
+                    messages::USAGE_UNIT_BYTES,
+                    job.peak_bytes,
+                    UNLIMITED_CAPACITY_BYTES,
+                )],
+            });
         }
         let (all, folder) = (self.cluster.volumes().await?, existing.root.trim_start_matches('/'));
         let volume =
             all.iter().find(|volume| is_within(folder, &volume.path)).ok_or_else(missing)?;
-        let bytes = usage(messages::BYTES, volume.bytes, volume.limits.bytes);
-        Ok(Stats { usage: vec![bytes, usage(messages::INODES, volume.names, volume.limits.names)] })
+        let bytes = usage(messages::USAGE_UNIT_BYTES, volume.bytes, volume.limits.bytes);
+        Ok(VolumeStatsResponse {
+            usage: vec![
+                bytes,
+                usage(messages::USAGE_UNIT_INODES, volume.names, volume.limits.names),
+            ],
+        })
     }
 }
 
 #[test]
 fn only_a_jobs_own_name_has_its_number() {
     let roots = ["/.ebb/jobs/pod-1-5", "/.ebb/jobs/pod-5/x-7", "/volumes/a-5", "/.ebb/jobs-5"];
-    assert_eq!(roots.map(job_of), [Some(5), Some(5), None, None]);
+    assert_eq!(roots.map(job_number_of_mount_source), [Some(5), Some(5), None, None]);
 }

@@ -6,10 +6,10 @@
 //! these namespaces may use the volume. If it lists none, a pod may use the volume only if the
 //! volume is shared with the pod's user. Only administrators can change the list or the shares.
 
-use crate::cluster::{Cluster, failed};
+use crate::cluster::{Cluster, to_grpc_status};
 use crate::grpc::Result;
-use crate::messages::Texts;
-use crate::settings::{self, digest, from_kubernetes};
+use crate::messages::StringMap;
+use crate::settings::{self, kubernetes_added_value, short_sha256_hex};
 use ebb_client::FileKind;
 use ebb_dataplane_protocol::token::USER_BYTES_MAX;
 use ebb_metaplane_protocol::user_table::{Change, Limits, Right, is_within};
@@ -17,23 +17,23 @@ use tonic::Status;
 
 /// The name of the PersistentVolume attribute that lists the Kubernetes namespaces whose pods may
 /// use the volume.
-pub(crate) const NAMESPACES: &str = "namespaces";
+pub(crate) const NAMESPACES_ATTRIBUTE: &str = "namespaces";
 
 /// Returns the name of the Ebbtide user who owns the volumes of a Kubernetes namespace.
-pub(crate) fn owner(namespace: &str) -> String {
+pub(crate) fn owner_user_of_namespace(namespace: &str) -> String {
     format!("@{namespace}")
 }
 
 /// The user name for the pod in the kubelet's request. An overlong namespace or account name is
 /// shortened, and ends in its digest.
-pub(crate) fn user(context: &Texts) -> Option<String> {
+pub(crate) fn user_name_of_pod(context: &StringMap) -> Option<String> {
     let short = |name: &str, most: usize| match name.len() <= most {
         true => Some(name.to_owned()),
-        false => Some(format!("{}_{}", name.get(..most - 21)?, &digest(name)[..20])),
+        false => Some(format!("{}_{}", name.get(..most - 21)?, &short_sha256_hex(name)[..20])),
     };
-    let namespace = short(from_kubernetes(context, "pod.namespace")?, 40)?;
+    let namespace = short(kubernetes_added_value(context, "pod.namespace")?, 40)?;
     let account = short(
-        from_kubernetes(context, "serviceAccount.name")?,
+        kubernetes_added_value(context, "serviceAccount.name")?,
         USER_BYTES_MAX - 1 - namespace.len(),
     )?;
     Some(format!("{account}@{namespace}"))
@@ -41,7 +41,7 @@ pub(crate) fn user(context: &Texts) -> Option<String> {
 
 /// The user, volume and directory with which a pod's mount is made, once the pod's access was
 /// allowed.
-pub(crate) struct Access {
+pub(crate) struct PodAccess {
     pub(crate) user: String,
     /// The path of the Ebbtide volume to which the mount's token is restricted.
     pub(crate) volume: String,
@@ -51,26 +51,29 @@ pub(crate) struct Access {
 
 /// Checks that a pod may use a PersistentVolume, and shares the volume with the pod's user if
 /// necessary. A folder that is not in a volume yet becomes a volume.
-pub(crate) async fn admit(
+pub(crate) async fn authorize_pod(
     cluster: &Cluster,
     id: &str,
-    context: &Texts,
+    context: &StringMap,
     needed: Right,
-) -> Result<Access> {
-    let [path, namespaces] =
-        settings::known_values("attribute of a volume", context, ["path", NAMESPACES])?;
-    let folder = settings::folder(path.unwrap_or(id))?.to_owned();
+) -> Result<PodAccess> {
+    let [path, namespaces] = settings::extract_known_settings(
+        "attribute of a volume",
+        context,
+        ["path", NAMESPACES_ATTRIBUTE],
+    )?;
+    let folder = settings::validate_folder_path(path.unwrap_or(id))?.to_owned();
     let found = cluster.volumes().await?.into_iter().find(|v| is_within(&folder, &v.path));
     let owner = found.as_ref().and_then(|volume| volume.owner.clone());
     // Without a pod in the request, act as the volume's owner. The kubelet always names a pod, so
     // this concerns only other callers, such as the test suite csi-sanity.
-    let user = user(context).or(owner.clone());
+    let user = user_name_of_pod(context).or(owner.clone());
     let user =
         user.ok_or_else(|| Status::not_found(format!("/{folder} is no volume with an owner")))?;
     let shared = found.iter().flat_map(|v| &v.shares).find(|(name, _)| *name == user);
     let has = if owner.as_ref() == Some(&user) { Some(Right::Write) } else { shared.map(|s| s.1) };
     let volume = found.as_ref().map_or(&folder, |volume| &volume.path).clone();
-    let namespace = from_kubernetes(context, "pod.namespace");
+    let namespace = kubernetes_added_value(context, "pod.namespace");
     match (namespaces, namespace) {
         (Some(list), Some(own)) if list.split(',').all(|one| ![own, "*"].contains(&one.trim())) => {
             return Err(Status::permission_denied(format!(
@@ -79,7 +82,7 @@ pub(crate) async fn admit(
         }
         _ if has >= Some(needed) => {
             cluster.add_user(&user).await?;
-            return Ok(Access { user, volume, folder });
+            return Ok(PodAccess { user, volume, folder });
         }
         (Some(_), Some(_)) => {}
         _ => {
@@ -87,12 +90,12 @@ pub(crate) async fn admit(
                 if needed == Right::Write { ("write", " --write") } else { ("read", "") };
             return Err(Status::permission_denied(format!(
                 "{user} may not {what} /{folder}: name its namespace in the PersistentVolume's \
-                 attribute `{NAMESPACES}`, or run `ebb volume share /{volume} {user}{flag}`"
+                 attribute `{NAMESPACES_ATTRIBUTE}`, or run `ebb volume share /{volume} {user}{flag}`"
             )));
         }
     }
-    let session = cluster.session(None).await?;
-    match session.0.resolve(folder.as_bytes()).await.map_err(failed) {
+    let session = cluster.open_session(None).await?;
+    match session.0.resolve(folder.as_bytes()).await.map_err(to_grpc_status) {
         Ok(attr) if attr.kind == FileKind::Directory => {}
         Err(e) if e.code() != tonic::Code::NotFound => return Err(e),
         _ => return Err(Status::not_found(format!("the bucket has no folder /{folder}"))),
@@ -101,7 +104,8 @@ pub(crate) async fn admit(
     let path = volume.clone();
     if found.is_none() {
         let (path, limits) = (path.clone(), Limits::default());
-        let made = cluster.change(Change::CreateVolume { path, owner: None, limits }).await;
+        let made =
+            cluster.change_user_table(Change::CreateVolume { path, owner: None, limits }).await;
         made.map_err(|e| match e.code() {
             tonic::Code::InvalidArgument => Status::failed_precondition(format!(
                 "{}. `ebb volume remove` makes the inner one an ordinary folder, unless a claim has it",
@@ -110,8 +114,10 @@ pub(crate) async fn admit(
             _ => e,
         })?;
     }
-    cluster.change(Change::Share { path, user: user.clone(), right: Some(needed) }).await?;
-    Ok(Access { user, volume, folder })
+    cluster
+        .change_user_table(Change::Share { path, user: user.clone(), right: Some(needed) })
+        .await?;
+    Ok(PodAccess { user, volume, folder })
 }
 
 #[cfg(test)]
@@ -125,7 +131,7 @@ mod tests {
             let entries = [("serviceAccount.name", account), ("pod.namespace", namespace)];
             let entry =
                 |(name, value): (&str, &str)| (format!("csi.storage.k8s.io/{name}"), value.into());
-            user(&entries.map(entry).into()).expect("a pod")
+            user_name_of_pod(&entries.map(entry).into()).expect("a pod")
         };
         assert_eq!(of("default", "team"), "default@team");
         let long = "a".repeat(253);

@@ -16,19 +16,19 @@ use std::time::{Duration, Instant};
 
 /// Interval in milliseconds for polling the socket between node plugin and mounter, and for
 /// checking whether FUSE servers have exited.
-pub(crate) const POLL_MS: u8 = 50;
+pub(crate) const POLL_INTERVAL_MS: u8 = 50;
 /// The name of the emptyDir volume of the mounter's pod. The mounter's socket is in that volume.
-pub(crate) const VOLUME: &str = "ebb-mounter";
-pub(crate) const SOCKET: &str = "socket";
+pub(crate) const MOUNTER_VOLUME_NAME: &str = "ebb-mounter";
+pub(crate) const MOUNTER_SOCKET_NAME: &str = "socket";
 /// The uid and gid (nobody) under which a FUSE server runs if the root user starts it.
-const NOBODY: u32 = 65_534;
+const NOBODY_UID_AND_GID: u32 = 65_534;
 /// The minimum time between two starts of a server that has exited with an error.
 const RESTART_PAUSE: Duration = Duration::from_secs(2);
 /// Maximum number of consecutive failures of a mount's FUSE server. After that the mount is
 /// aborted, so that system calls fail instead of hanging.
-const FAILURES_MAX: u32 = 10;
+const CONSECUTIVE_FAILURES_MAX: u32 = 10;
 /// A server that ran for this long resets the count of consecutive failures.
-const HEALTHY_AFTER: Duration = Duration::from_secs(90);
+const HEALTHY_UPTIME_MIN: Duration = Duration::from_secs(90);
 
 /// The arguments with which `ebb mount` is started for one FUSE mount.
 #[derive(Clone, Serialize, Deserialize)]
@@ -70,27 +70,27 @@ struct ServedMount {
     device: OwnedFd,
     journal: OwnedFd,
     /// The process group of `ebb mount`.
-    server: Option<Pid>,
-    started: Instant,
-    failures: u32,
+    server_pid: Option<Pid>,
+    server_started_at: Instant,
+    consecutive_failures: u32,
 }
 
 /// The mounts of this machine, by id.
 #[derive(Default)]
-pub(crate) struct Servers(BTreeMap<String, ServedMount>);
+pub(crate) struct MountServerTable(BTreeMap<String, ServedMount>);
 
-impl Servers {
+impl MountServerTable {
     /// Adds a mount, unless the table has it already.
     pub(crate) fn add(&mut self, mount: Mount, descriptors: Vec<OwnedFd>) {
         let Ok([device, journal]) = <[OwnedFd; 2]>::try_from(descriptors) else { return };
-        let (id, started) = (mount.id.clone(), Instant::now());
+        let (id, server_started_at) = (mount.id.clone(), Instant::now());
         self.0.entry(id).or_insert(ServedMount {
             mount,
             device,
             journal,
-            server: None,
-            started,
-            failures: 0,
+            server_pid: None,
+            server_started_at,
+            consecutive_failures: 0,
         });
     }
 
@@ -105,7 +105,7 @@ impl Servers {
     }
 
     /// The ids of the mounts that are still connected to the kernel.
-    pub(crate) fn ids(&self) -> Vec<String> {
+    pub(crate) fn connected_mount_ids(&self) -> Vec<String> {
         self.0.values().filter(|h| is_connected(&h.device)).map(|h| h.mount.id.clone()).collect()
     }
 
@@ -127,33 +127,39 @@ impl Servers {
         while let Ok(status) = waitpid(None, Some(WaitPidFlag::WNOHANG))
             && let Some(pid) = status.pid()
         {
-            let Some(served) = self.0.values_mut().find(|h| h.server == Some(pid)) else {
+            let Some(served) = self.0.values_mut().find(|h| h.server_pid == Some(pid)) else {
                 continue;
             };
-            let before = if served.started.elapsed() < HEALTHY_AFTER { served.failures } else { 0 };
-            served.failures =
+            let before = if served.server_started_at.elapsed() < HEALTHY_UPTIME_MIN {
+                served.consecutive_failures
+            } else {
+                0
+            };
+            served.consecutive_failures =
                 if matches!(status, WaitStatus::Exited(_, 1..)) { before + 1 } else { 0 };
-            served.server = None;
+            served.server_pid = None;
             tracing::info!(mount = served.mount.name, ?status, "a server has ended");
         }
-        self.0.retain(|_, served| served.server.is_some() || is_connected(&served.device));
-        let failed = self.0.extract_if(.., |_, served| served.failures >= FAILURES_MAX);
+        self.0.retain(|_, served| served.server_pid.is_some() || is_connected(&served.device));
+        let failed = self
+            .0
+            .extract_if(.., |_, served| served.consecutive_failures >= CONSECUTIVE_FAILURES_MAX);
         let failed = Vec::from_iter(failed.map(|(id, served)| {
             tracing::error!(mount = served.mount.name, "no server stays alive: calls get ENOTCONN");
             id
         }));
         let is_due = |h: &&mut ServedMount| {
             serves
-                && h.server.is_none()
-                && (h.failures == 0 || h.started.elapsed() >= RESTART_PAUSE)
+                && h.server_pid.is_none()
+                && (h.consecutive_failures == 0 || h.server_started_at.elapsed() >= RESTART_PAUSE)
         };
         for served in self.0.values_mut().filter(is_due) {
-            served.started = Instant::now();
+            served.server_started_at = Instant::now();
             match served.start() {
-                Ok(pid) => served.server = Some(pid),
+                Ok(pid) => served.server_pid = Some(pid),
                 Err(error) => {
                     tracing::error!(%error, "cannot start `ebb mount`");
-                    served.failures += 1;
+                    served.consecutive_failures += 1;
                 }
             }
         }
@@ -162,8 +168,8 @@ impl Servers {
 
     /// Kills all FUSE servers of this process, so that another process can take over the mounts.
     /// The takeover looks like a crash on purpose, so that there is only one recovery path.
-    pub(crate) fn stop(&mut self) {
-        for pid in self.0.values_mut().filter_map(|served| served.server.take()) {
+    pub(crate) fn kill_all_servers(&mut self) {
+        for pid in self.0.values_mut().filter_map(|served| served.server_pid.take()) {
             let _ = killpg(pid, Signal::SIGKILL);
         }
     }
@@ -182,7 +188,7 @@ impl ServedMount {
         let log = std::env::var("EBB_LOG").unwrap_or("warn".into());
         command.envs([("HOME", "/"), ("EBB_LOG", &log), (UNSEEN_IS_DEAD, "1")]);
         if nix::unistd::geteuid().is_root() {
-            command.uid(NOBODY).gid(NOBODY);
+            command.uid(NOBODY_UID_AND_GID).gid(NOBODY_UID_AND_GID);
         }
         let child = command.stdin(Stdio::null()).current_dir("/").process_group(0).spawn()?;
         Ok(Pid::from_raw(child.id() as i32))

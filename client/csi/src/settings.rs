@@ -2,23 +2,25 @@
 //! refused, and the error lists the known names.
 
 use crate::grpc::Result;
-use crate::messages::{READER_ONLY, Texts, VolumeCapability};
+use crate::messages::{READ_ONLY_ACCESS_MODES, StringMap, VolumeCapability};
 use ebb_client::JobHints;
 use ebb_dataplane_protocol::token::is_volume_path;
 use sha2::{Digest, Sha256};
 use tonic::Status;
 
 /// Kubernetes adds entries with these prefixes itself.
-const ADDED: [&str; 2] = ["csi.storage.k8s.io/", "storage.kubernetes.io/"];
+const KUBERNETES_KEY_PREFIXES: [&str; 2] = ["csi.storage.k8s.io/", "storage.kubernetes.io/"];
 
 /// The values of the `known` names, in that order. Fails if `given` has any other name, except
 /// those that Kubernetes adds. `what` names the kind of setting in the error.
-pub(crate) fn known_values<'a, const N: usize>(
+pub(crate) fn extract_known_settings<'a, const N: usize>(
     what: &str,
-    given: &'a Texts,
+    given: &'a StringMap,
     known: [&str; N],
 ) -> Result<[Option<&'a str>; N]> {
-    let is_known = |name: &str| known.contains(&name) || ADDED.iter().any(|p| name.starts_with(p));
+    let is_known = |name: &str| {
+        known.contains(&name) || KUBERNETES_KEY_PREFIXES.iter().any(|p| name.starts_with(p))
+    };
     match given.keys().find(|name| !is_known(name)) {
         None => Ok(known.map(|name| given.get(name).map(String::as_str))),
         Some(name) => Err(Status::invalid_argument(format!(
@@ -30,30 +32,30 @@ pub(crate) fn known_values<'a, const N: usize>(
 
 /// Returns the value of `csi.storage.k8s.io/NAME`, an entry that Kubernetes itself adds to a
 /// request's parameters.
-pub(crate) fn from_kubernetes<'a>(given: &'a Texts, name: &str) -> Option<&'a str> {
-    given.get(&format!("{}{name}", ADDED[0])).map(String::as_str)
+pub(crate) fn kubernetes_added_value<'a>(given: &'a StringMap, name: &str) -> Option<&'a str> {
+    given.get(&format!("{}{name}", KUBERNETES_KEY_PREFIXES[0])).map(String::as_str)
 }
 
 /// Validates a folder's path, and returns it without a slash at either end.
-pub(crate) fn folder(path: &str) -> Result<&str> {
+pub(crate) fn validate_folder_path(path: &str) -> Result<&str> {
     Some(path.trim_matches('/')).filter(|path| is_volume_path(path)).ok_or_else(|| {
         Status::invalid_argument(format!("{path:?} is no folder below the root, such as /models"))
     })
 }
 
 /// A hash of a text, as 32 hexadecimal digits.
-pub(crate) fn digest(text: &str) -> String {
+pub(crate) fn short_sha256_hex(text: &str) -> String {
     hex::encode(&Sha256::digest(text)[..16])
 }
 
 /// The options of a mount.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Options {
+pub(crate) struct MountOptions {
     pub(crate) read_only: bool,
     pub(crate) local_locks: bool,
 }
 
-impl Options {
+impl MountOptions {
     pub(crate) fn of(capability: &VolumeCapability) -> Result<Self> {
         let (Some(mount), Some(mode)) = (&capability.mount, &capability.access_mode) else {
             return Err(Status::invalid_argument(
@@ -61,7 +63,7 @@ impl Options {
             ));
         };
         let mut options =
-            Self { read_only: READER_ONLY.contains(&mode.number), local_locks: false };
+            Self { read_only: READ_ONLY_ACCESS_MODES.contains(&mode.number), local_locks: false };
         for flag in mount.mount_flags.iter().flat_map(|flags| flags.split(',')) {
             match flag {
                 "ro" => options.read_only = true,
@@ -87,13 +89,13 @@ impl Options {
 
 /// Parses the attributes of a pod's ephemeral inline volume into the resource hints of the job that
 /// backs the volume.
-pub(crate) fn hints(given: &Texts) -> Result<JobHints> {
+pub(crate) fn parse_job_hints(given: &StringMap) -> Result<JobHints> {
     let known = ["capacity", "peak", "concurrency", "latencySensitive"];
     let [capacity, peak, concurrency, latency] =
-        known_values("attribute of an inline volume", given, known)?;
+        extract_known_settings("attribute of an inline volume", given, known)?;
     let wrong = |name: &str, rule: &str| Status::invalid_argument(format!("{name} must be {rule}"));
     let bytes = |name, text: Option<&str>| {
-        text.map_or(Some(0), quantity)
+        text.map_or(Some(0), parse_kubernetes_quantity)
             .ok_or_else(|| wrong(name, "a number of bytes, such as 500Mi"))
     };
     let (concurrency, latency) = (concurrency.unwrap_or("0"), latency.unwrap_or("false"));
@@ -108,7 +110,7 @@ pub(crate) fn hints(given: &Texts) -> Result<JobHints> {
 }
 
 /// Parses a Kubernetes quantity: a whole number with an optional suffix, such as `500Mi`.
-fn quantity(text: &str) -> Option<u64> {
+fn parse_kubernetes_quantity(text: &str) -> Option<u64> {
     let (number, suffix) =
         text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
     let power =
@@ -124,7 +126,9 @@ mod tests {
 
     #[test]
     fn hints_are_read_or_refused() {
-        let of = |name: &str, value: &str| hints(&Texts::from([(name.into(), value.into())]));
+        let of = |name: &str, value: &str| {
+            parse_job_hints(&StringMap::from([(name.into(), value.into())]))
+        };
         assert_eq!(of("capacity", "3Gi").expect("bytes").capacity_bytes, 3 << 30);
         assert_eq!(of("peak", "5M").expect("bytes").peak_bytes_per_s, 5_000_000);
         assert_eq!(of("csi.storage.k8s.io/pod.name", "a").expect("added"), JobHints::default());
@@ -137,7 +141,7 @@ mod tests {
 
     #[test]
     fn a_folder_is_below_the_root() {
-        assert_eq!(folder("/a/b/").expect("a folder"), "a/b");
-        assert!(["/", "", "a/../b", "a//b"].iter().all(|path| folder(path).is_err()));
+        assert_eq!(validate_folder_path("/a/b/").expect("a folder"), "a/b");
+        assert!(["/", "", "a/../b", "a//b"].iter().all(|path| validate_folder_path(path).is_err()));
     }
 }

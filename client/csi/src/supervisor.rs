@@ -4,8 +4,10 @@
 //! The plugin can't just wait for the next mounter. The kubelet may wait minutes before it restarts
 //! a container, and never restarts a container whose last thread is blocked in a FUSE request.
 
-use crate::servers::{Message, Mount, POLL_MS, SOCKET, Servers, VOLUME};
-use crate::settings::digest;
+use crate::servers::{
+    MOUNTER_SOCKET_NAME, MOUNTER_VOLUME_NAME, Message, Mount, MountServerTable, POLL_INTERVAL_MS,
+};
+use crate::settings::short_sha256_hex;
 use ebb_fuse::driver::Link;
 use rustix::fs::{Mode, OFlags};
 use rustix::net::SocketAddrUnix;
@@ -21,15 +23,15 @@ use std::time::Duration;
 /// shared secret.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between two searches for the mounter's socket in the pods' volumes.
-const SEARCH_PAUSE: Duration = Duration::from_millis(200);
+const MOUNTER_SEARCH_PAUSE: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 struct MountsState {
-    servers: Servers,
+    servers: MountServerTable,
     mounter: Option<Arc<Link>>,
     /// Whether a mounter has sent its list of mounts. Only then does `servers` have all mounts of
     /// this machine.
-    is_complete: bool,
+    has_mounters_mount_list: bool,
 }
 
 #[derive(Default)]
@@ -43,7 +45,7 @@ impl Supervisor {
     /// The ids of the mounts that are connected. `None` until a mounter has listed its mounts.
     pub(crate) fn ids(&self) -> Option<Vec<String>> {
         let state = self.state();
-        state.is_complete.then(|| state.servers.ids())
+        state.has_mounters_mount_list.then(|| state.servers.connected_mount_ids())
     }
 
     /// Adds a new mount, and sends it to the mounter if there is one.
@@ -56,7 +58,10 @@ impl Supervisor {
     /// Supervises the mounts for ever. After a stop signal it exits the process, but only when
     /// there are no mounts, or when a mounter that is not stopping holds them all.
     pub(crate) fn run(&self, pods: &Path, secret: &str, is_stopping: &AtomicBool) -> ! {
-        let mut search = Search { tries: HashMap::new(), digest: digest(secret) };
+        let mut search = MounterSocketSearch {
+            connect_threads: HashMap::new(),
+            digest: short_sha256_hex(secret),
+        };
         let mut is_mounter_stopping = false;
         loop {
             let mut state = self.state();
@@ -71,12 +76,12 @@ impl Supervisor {
             let Some(link) = link else {
                 is_mounter_stopping = false;
                 match search.find(pods) {
-                    Some(link) => self.hand_over(link),
-                    None => std::thread::sleep(SEARCH_PAUSE),
+                    Some(link) => self.exchange_mounts_with_mounter(link),
+                    None => std::thread::sleep(MOUNTER_SEARCH_PAUSE),
                 }
                 continue;
             };
-            match link.is_ready(POLL_MS).then(|| link.receive()) {
+            match link.is_ready(POLL_INTERVAL_MS).then(|| link.receive()) {
                 Some(Some((Message::Failed(id), _))) => self.state().servers.remove(&id),
                 Some(Some((Message::MayIGo, _))) => {
                     is_mounter_stopping = true;
@@ -93,7 +98,7 @@ impl Supervisor {
 
     /// Exchanges mounts with a newly connected mounter: receives the mounts that the mounter
     /// already has, stops this process's FUSE servers, and sends the mounter all other mounts.
-    fn hand_over(&self, link: Link) {
+    fn exchange_mounts_with_mounter(&self, link: Link) {
         let mut theirs = Vec::new();
         loop {
             match link.receive() {
@@ -106,12 +111,12 @@ impl Supervisor {
             }
         }
         let mut state = self.state();
-        state.servers.stop();
-        let mut ids = state.servers.ids();
+        state.servers.kill_all_servers();
+        let mut ids = state.servers.connected_mount_ids();
         ids.retain(|id| !theirs.contains(id));
         state.servers.send(&ids, &link);
         tracing::info!(taken = theirs.len(), given = ids.len(), "a mounter serves the mounts");
-        (state.mounter, state.is_complete) = (Some(Arc::new(link)), true);
+        (state.mounter, state.has_mounters_mount_list) = (Some(Arc::new(link)), true);
     }
 }
 
@@ -119,34 +124,36 @@ impl Supervisor {
 /// directories, so its socket is in a volume of its pod. Any other pod can have a volume of the
 /// same name, and can make a connect to a socket there hang. So each candidate is tried in a
 /// separate thread.
-struct Search {
-    tries: HashMap<PathBuf, JoinHandle<Option<Link>>>,
+struct MounterSocketSearch {
+    connect_threads: HashMap<PathBuf, JoinHandle<Option<Link>>>,
     /// The hash of the secret that the mounter must send. Hashes are compared, so that the
     /// comparison's timing reveals nothing about the secret.
     digest: String,
 }
 
-impl Search {
+impl MounterSocketSearch {
     /// Returns a link to a process that has sent the secret, if a thread has found one. Otherwise
     /// starts threads for new candidates.
     fn find(&mut self, pods: &Path) -> Option<Link> {
-        let ended = self.tries.extract_if(|_, thread| thread.is_finished());
+        let ended = self.connect_threads.extract_if(|_, thread| thread.is_finished());
         if let Some(link) = ended.into_iter().find_map(|(_, thread)| thread.join().ok()?) {
             return Some(link);
         }
         for pod in std::fs::read_dir(pods).ok()?.flatten() {
-            let volume = pod.path().join("volumes/kubernetes.io~empty-dir").join(VOLUME);
-            if volume.exists() && !self.tries.contains_key(&volume) {
-                let (socket, digest) = (volume.join(SOCKET), self.digest.clone());
-                let thread = std::thread::Builder::new().spawn(move || connect(&socket, &digest));
-                self.tries.extend(thread.ok().map(|thread| (volume, thread)));
+            let volume =
+                pod.path().join("volumes/kubernetes.io~empty-dir").join(MOUNTER_VOLUME_NAME);
+            if volume.exists() && !self.connect_threads.contains_key(&volume) {
+                let (socket, digest) = (volume.join(MOUNTER_SOCKET_NAME), self.digest.clone());
+                let thread = std::thread::Builder::new()
+                    .spawn(move || connect_and_verify_secret(&socket, &digest));
+                self.connect_threads.extend(thread.ok().map(|thread| (volume, thread)));
             }
         }
         None
     }
 }
 
-fn connect(socket: &Path, wanted: &str) -> Option<Link> {
+fn connect_and_verify_secret(socket: &Path, wanted: &str) -> Option<Link> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let socket = rustix::fs::open(socket, flags, Mode::empty()).ok()?;
     // Connect through /proc/self/fd, so that no symbolic link is followed. The socket's full path
@@ -156,5 +163,5 @@ fn connect(socket: &Path, wanted: &str) -> Option<Link> {
     link.set_timeout(Some(HELLO_TIMEOUT)).ok()?;
     let (Message::Hello(shown), _) = link.receive()? else { return None };
     link.set_timeout(None).ok()?;
-    (digest(&shown) == wanted).then_some(link)
+    (short_sha256_hex(&shown) == wanted).then_some(link)
 }

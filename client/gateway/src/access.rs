@@ -7,7 +7,7 @@ use crate::error::from_client_error;
 use crate::front::RequestContext;
 use crate::lock;
 use crate::server::{Gateway, client_config};
-use crate::tree::Tree;
+use crate::tree::CallerFileSystem;
 use ebb_client::{Attr, ClientError, FileSystem, WriteShare};
 use ebb_dataplane_protocol::VolumeId;
 use ebb_dataplane_protocol::auth::ClusterKey;
@@ -31,15 +31,15 @@ pub(crate) const OPERATOR: &str = "ebb:operator";
 /// The prefix of the operator's access key.
 const OPERATOR_KEY_PREFIX: &str = "EBBGW";
 /// How long a token's rights are cached, before the leader is asked again.
-const RIGHTS_AGE_MAX: Duration = Duration::from_secs(2);
+const CACHED_RIGHTS_AGE_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of one user's concurrent calls to the metadata leader. This is half of what the
 /// gateway's shared connection allows.
-const CALLS_MAX: usize = 128;
+const LEADER_CALLS_PER_USER_MAX: usize = 128;
 /// Maximum number of one user's concurrent listings. Each listing can take several MB of memory
 /// while it is built.
-const LISTINGS_MAX: usize = 32;
+const LISTINGS_PER_USER_MAX: usize = 32;
 /// Maximum number of tokens whose rights are cached. A full cache is cleared.
-const KNOWN_MAX: usize = 4_096;
+const CACHED_TOKENS_MAX: usize = 4_096;
 
 /// The credentials of an S3 client.
 #[derive(Clone)]
@@ -90,35 +90,35 @@ type CachedRights = (Arc<Rights>, Instant);
 /// The rights of a request's token, and the rights that the request has used so far. The request is
 /// aborted if the token loses a right that was used.
 struct RequestRights {
-    known: CachedRights,
-    used: BTreeSet<(VolumeId, Right)>,
+    cached_rights: CachedRights,
+    used_rights: BTreeSet<(VolumeId, Right)>,
 }
 
 /// One user's concurrency limits, so that no user takes all of a shared resource.
 struct UserLimits {
-    calls: Semaphore,
-    listings: Semaphore,
-    parses: Arc<Semaphore>,
-    writes: Arc<WriteShare>,
+    leader_call_permits: Semaphore,
+    listing_permits: Semaphore,
+    xml_parse_permits: Arc<Semaphore>,
+    write_buffer_share: Arc<WriteShare>,
 }
 
 impl Caller {
     fn rights(&self) -> Option<Arc<Rights>> {
-        self.token.as_ref().map(|token| Arc::clone(&lock(&token.1).known.0))
+        self.token.as_ref().map(|token| Arc::clone(&lock(&token.1).cached_rights.0))
     }
 
     /// Waits until the user may begin another listing.
     pub(crate) async fn listing_permit(&self) -> Option<SemaphorePermit<'_>> {
-        self.limits.listings.acquire().await.ok()
+        self.limits.listing_permits.acquire().await.ok()
     }
 
     /// Returns the user's quota of the gateway's write buffer. `None` for the operator, who may use
     /// the whole buffer.
-    pub(crate) fn writes(&self) -> Option<&Arc<WriteShare>> {
-        self.token.as_ref().map(|_| &self.limits.writes)
+    pub(crate) fn write_buffer_share(&self) -> Option<&Arc<WriteShare>> {
+        self.token.as_ref().map(|_| &self.limits.write_buffer_share)
     }
 
-    fn require(has: Option<Right>, wanted: Right) -> S3Result<()> {
+    fn require_right(has: Option<Right>, wanted: Right) -> S3Result<()> {
         match has {
             None => Err(s3_error!(AccessDenied, "this is in no volume of the token")),
             Some(right) if right < wanted => {
@@ -133,8 +133,8 @@ impl Caller {
     pub(crate) fn check_right(&self, attr: &Attr, wanted: Right) -> S3Result<()> {
         let Some(token) = &self.token else { return Ok(()) };
         let mut rights_in_use = lock(&token.1);
-        Self::require(rights_in_use.known.0.right_in(attr.volume), wanted)?;
-        rights_in_use.used.insert((attr.volume, wanted));
+        Self::require_right(rights_in_use.cached_rights.0.right_in(attr.volume), wanted)?;
+        rights_in_use.used_rights.insert((attr.volume, wanted));
         Ok(())
     }
 
@@ -144,57 +144,60 @@ impl Caller {
     pub(crate) fn check_right_at(&self, names: &[String], wanted: Right) -> S3Result<()> {
         let Some(rights) = self.rights() else { return Ok(()) };
         let own = rights.volume_at(&names.join("/")).map(|volume| volume.right);
-        Self::require(own.max(rights.everywhere), wanted)
+        Self::require_right(own.max(rights.everywhere), wanted)
     }
 
     /// Returns the entries that the caller may see in a folder above the caller's volumes: only the
     /// names that lead to those volumes. Returns `None` if the caller may read the whole folder.
-    pub(crate) fn names_towards_volumes(&self, names: &[String]) -> Option<Vec<String>> {
+    pub(crate) fn entries_leading_to_volumes(&self, names: &[String]) -> Option<Vec<String>> {
         let rights = self.rights().filter(|_| self.check_right_at(names, Right::Read).is_err())?;
         Some(rights.names_in(&names.join("/")).into_iter().map(str::to_owned).collect())
     }
 }
 
 /// The operator's key, the cache of tokens' rights, and the users' limits.
-pub(crate) struct Access {
+pub(crate) struct AccessControl {
     operator: S3Key,
     /// The cached rights of each token. The key is the text of the token's claims, without the
     /// expiry time.
-    known: Mutex<HashMap<String, CachedRights>>,
+    cached_rights: Mutex<HashMap<String, CachedRights>>,
     /// The concurrency limits of each user who has sent a request. The map is bounded, because the
     /// cluster's user table is.
     limits: Mutex<HashMap<String, Arc<UserLimits>>>,
 }
 
-impl Access {
+impl AccessControl {
     pub(crate) fn new(key: &ClusterKey) -> Self {
         Self {
             operator: S3Key::of_operator(key),
-            known: Mutex::default(),
+            cached_rights: Mutex::default(),
             limits: Mutex::default(),
         }
     }
 
     fn caller(&self, name: &str, token: Option<(Claims, CachedRights)>) -> Caller {
         let new = || UserLimits {
-            calls: Semaphore::new(CALLS_MAX),
-            listings: Semaphore::new(LISTINGS_MAX),
-            parses: Arc::new(Semaphore::new(1)),
-            writes: Arc::new(WriteShare::of(&client_config())),
+            leader_call_permits: Semaphore::new(LEADER_CALLS_PER_USER_MAX),
+            listing_permits: Semaphore::new(LISTINGS_PER_USER_MAX),
+            xml_parse_permits: Arc::new(Semaphore::new(1)),
+            write_buffer_share: Arc::new(WriteShare::of(&client_config())),
         };
         let limits =
             Arc::clone(lock(&self.limits).entry(name.into()).or_insert_with(|| new().into()));
-        let rights_in_use = |known| Mutex::new(RequestRights { known, used: BTreeSet::new() });
-        let token = token.map(|(claims, known)| Arc::new((claims, rights_in_use(known))));
+        let rights_in_use = |cached_rights| {
+            Mutex::new(RequestRights { cached_rights, used_rights: BTreeSet::new() })
+        };
+        let token =
+            token.map(|(claims, cached_rights)| Arc::new((claims, rights_in_use(cached_rights))));
         Caller { name: name.into(), token, limits }
     }
 }
 
-fn denied(why: &str) -> ClientError {
+fn access_denied_error(why: &str) -> ClientError {
     FsError::Denied(why.into()).into()
 }
 
-const ENDED: &str = "the token has ended: ask for a new one";
+const TOKEN_EXPIRED_MESSAGE: &str = "the token has ended: ask for a new one";
 
 impl Gateway {
     /// The rights of a token whose signature was verified, from the cache or from the leader. The
@@ -207,9 +210,11 @@ impl Gateway {
         let mut without_expiry = claims.clone();
         without_expiry.caveats.retain(|caveat| !matches!(caveat, Caveat::Until(_)));
         let text = without_expiry.text();
-        let known = lock(&self.access.known).get(&text).cloned();
-        if let Some(known) = known.filter(|(_, asked)| asked.elapsed() < RIGHTS_AGE_MAX) {
-            return Ok(known);
+        let cached_rights = lock(&self.access.cached_rights).get(&text).cloned();
+        if let Some(cached_rights) =
+            cached_rights.filter(|(_, asked)| asked.elapsed() < CACHED_RIGHTS_AGE_MAX)
+        {
+            return Ok(cached_rights);
         }
         let asked = Instant::now();
         let QueryReply::Rights(rights) =
@@ -217,31 +222,32 @@ impl Gateway {
         else {
             return Err(ClientError::Metadata("no rights in the reply".into()));
         };
-        let (mut known, rights) = (lock(&self.access.known), Arc::new(rights));
-        if known.len() >= KNOWN_MAX {
-            known.clear();
+        let (mut cached_rights, rights) = (lock(&self.access.cached_rights), Arc::new(rights));
+        if cached_rights.len() >= CACHED_TOKENS_MAX {
+            cached_rights.clear();
         }
-        known.insert(text, (Arc::clone(&rights), asked));
+        cached_rights.insert(text, (Arc::clone(&rights), asked));
         Ok((rights, asked))
     }
 
-    /// Refreshes the caller's rights if they are older than [`RIGHTS_AGE_MAX`]. Fails if the token
-    /// has expired, or has lost a right that the request has used. A request can last for hours.
+    /// Refreshes the caller's rights if they are older than [`CACHED_RIGHTS_AGE_MAX`]. Fails if the
+    /// token has expired, or has lost a right that the request has used. A request can last for
+    /// hours.
     async fn recheck_rights(&self, fs: &FileSystem, caller: &Caller) -> ebb_client::Result<()> {
         let Some((claims, rights_in_use)) = caller.token.as_deref() else { return Ok(()) };
-        if lock(rights_in_use).known.1.elapsed() < RIGHTS_AGE_MAX {
+        if lock(rights_in_use).cached_rights.1.elapsed() < CACHED_RIGHTS_AGE_MAX {
             return Ok(());
         }
         if claims.until() <= now_s() {
-            return Err(denied(ENDED));
+            return Err(access_denied_error(TOKEN_EXPIRED_MESSAGE));
         }
-        Box::pin(self.renew(fs, caller)).await
+        Box::pin(self.refresh_rights(fs, caller)).await
     }
 
     /// Checks the caller's rights periodically, and returns the error once access is denied.
     pub(crate) async fn wait_for_denial(self: Arc<Self>, context: RequestContext) -> S3Error {
         loop {
-            tokio::time::sleep(RIGHTS_AGE_MAX / 2).await;
+            tokio::time::sleep(CACHED_RIGHTS_AGE_MAX / 2).await;
             if let Some(caller) = context.caller()
                 && let Ok(fs) = self.fs().await
                 && let Err(e) = self.recheck_rights(fs, &caller).await
@@ -255,20 +261,27 @@ impl Gateway {
 
     /// Refreshes a caller's rights. Fails with `Denied` if a right that the caller has used is
     /// gone.
-    pub(crate) async fn renew(&self, fs: &FileSystem, caller: &Caller) -> ebb_client::Result<()> {
+    pub(crate) async fn refresh_rights(
+        &self,
+        fs: &FileSystem,
+        caller: &Caller,
+    ) -> ebb_client::Result<()> {
         let Some((claims, rights_in_use)) = caller.token.as_deref() else { return Ok(()) };
-        let known = self.rights_of(fs, claims).await?;
+        let cached_rights = self.rights_of(fs, claims).await?;
         let mut rights_in_use = lock(rights_in_use);
-        if rights_in_use.used.iter().any(|(volume, right)| known.0.right_in(*volume) < Some(*right))
+        if rights_in_use
+            .used_rights
+            .iter()
+            .any(|(volume, right)| cached_rights.0.right_in(*volume) < Some(*right))
         {
-            return Err(denied("the token has lost a right that this request needs"));
+            return Err(access_denied_error("the token has lost a right that this request needs"));
         }
-        rights_in_use.known = known;
+        rights_in_use.cached_rights = cached_rights;
         Ok(())
     }
 }
 
-impl Tree {
+impl CallerFileSystem {
     /// Refreshes the caller's cached rights if they are old. Fails if the token has expired, or has
     /// lost a right that this request has used.
     pub(crate) async fn recheck_rights(&self) -> ebb_client::Result<()> {
@@ -278,11 +291,11 @@ impl Tree {
     /// Runs `call`, a call to the metadata leader, within the user's limit of concurrent calls. All
     /// users share one connection, and a user could otherwise fill it with blocked calls, for
     /// example calls that wait for a delegation that the user doesn't return.
-    pub(crate) async fn limited_call<T>(
+    pub(crate) async fn call_within_user_limit<T>(
         &self,
         call: impl Future<Output = ebb_client::Result<T>>,
     ) -> ebb_client::Result<T> {
-        let _permit = self.caller.limits.calls.acquire().await;
+        let _permit = self.caller.limits.leader_call_permits.acquire().await;
         self.recheck_rights().await?;
         call.await
     }
@@ -290,10 +303,10 @@ impl Tree {
 
 /// The hooks for authentication and authorization that the S3 library s3s calls before each
 /// handler.
-pub(crate) struct Gate(pub(crate) Arc<Gateway>);
+pub(crate) struct S3AuthHooks(pub(crate) Arc<Gateway>);
 
 #[async_trait::async_trait]
-impl S3Auth for Gate {
+impl S3Auth for S3AuthHooks {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
         let operator = &self.0.access.operator;
         if access_key == operator.access {
@@ -307,7 +320,7 @@ impl S3Auth for Gate {
 }
 
 #[async_trait::async_trait]
-impl S3Access for Gate {
+impl S3Access for S3AuthHooks {
     async fn check(&self, cx: &mut S3AccessContext<'_>) -> S3Result<()> {
         // Refuse AWS Signature Version 2 in a header: s3s doesn't check the date of such a request,
         // so it could be replayed for ever. Presigned URLs of version 2 are allowed: they expire,
@@ -321,7 +334,7 @@ impl S3Access for Gate {
         let access_key = cx.credentials().map_or("", |key| &key.access_key);
         let caller = if access_key == self.0.access.operator.access {
             context.set_user(OPERATOR.into(), None);
-            context.admit(&self.0, &OPERATOR.into())?;
+            context.admit_within_user_limit(&self.0, &OPERATOR.into())?;
             self.0.access.caller(OPERATOR, None)
         } else {
             let claims = Claims::of_access_key(access_key).map_err(|_| s3_error!(AccessDenied))?;
@@ -333,15 +346,15 @@ impl S3Access for Gate {
             let user: Arc<str> = claims.user.as_str().into();
             context.set_user(Arc::clone(&user), Some((cx.s3_op().name().to_owned(), path)));
             if claims.until() <= now_s() {
-                return Err(s3_error!(ExpiredToken, "{ENDED}"));
+                return Err(s3_error!(ExpiredToken, "{TOKEN_EXPIRED_MESSAGE}"));
             }
-            context.admit(&self.0, &user)?;
-            let known =
+            context.admit_within_user_limit(&self.0, &user)?;
+            let cached_rights =
                 self.0.rights_of(self.0.fs().await?, &claims).await.map_err(from_client_error)?;
-            self.0.access.caller(&user, Some((claims, known)))
+            self.0.access.caller(&user, Some((claims, cached_rights)))
         };
         if !matches!(cx.s3_op().name(), "PutObject" | "UploadPart") {
-            context.limit_xml_parsing(Arc::clone(&caller.limits.parses));
+            context.limit_xml_parsing(Arc::clone(&caller.limits.xml_parse_permits));
         }
         context.set_caller(caller.clone());
         cx.extensions_mut().insert(caller);

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 /// Minimum time between two reads of the certificate and key files. The first new connection after
 /// this time causes the next read.
-const AGE_MAX: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Certificate {
     files: [PathBuf; 2],
@@ -20,17 +20,19 @@ pub(crate) struct Certificate {
 struct LoadedCertificate {
     read_at: Instant,
     /// The contents of the files as last read, even if they are not valid.
-    texts: Result<[Vec<u8>; 2], String>,
+    pem_contents: Result<[Vec<u8>; 2], String>,
     config: Arc<ServerConfig>,
 }
 
-fn read(files: &[PathBuf; 2]) -> Result<[Vec<u8>; 2], String> {
+fn read_pem_files(files: &[PathBuf; 2]) -> Result<[Vec<u8>; 2], String> {
     let one = |file: &PathBuf| std::fs::read(file).map_err(|e| format!("{}: {e}", file.display()));
     Ok([one(&files[0])?, one(&files[1])?])
 }
 
-fn parse(texts: &Result<[Vec<u8>; 2], String>) -> Result<Arc<ServerConfig>, String> {
-    let [chain, key] = texts.as_ref()?;
+fn parse_tls_config(
+    pem_contents: &Result<[Vec<u8>; 2], String>,
+) -> Result<Arc<ServerConfig>, String> {
+    let [chain, key] = pem_contents.as_ref()?;
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain).collect();
     let chain = chain.map_err(|e| format!("certificate_file: {e}"))?;
     let key = PrivateKeyDer::from_pem_slice(key).map_err(|e| format!("private_key_file: {e}"))?;
@@ -44,8 +46,12 @@ fn parse(texts: &Result<[Vec<u8>; 2], String>) -> Result<Arc<ServerConfig>, Stri
 impl Certificate {
     pub(crate) fn load(certificate: PathBuf, private_key: PathBuf) -> Result<Self, String> {
         let files = [certificate, private_key];
-        let texts = read(&files);
-        let state = LoadedCertificate { read_at: Instant::now(), config: parse(&texts)?, texts };
+        let pem_contents = read_pem_files(&files);
+        let state = LoadedCertificate {
+            read_at: Instant::now(),
+            config: parse_tls_config(&pem_contents)?,
+            pem_contents,
+        };
         Ok(Self { files, state: Mutex::new(state) })
     }
 
@@ -53,15 +59,15 @@ impl Certificate {
     /// one file after the other, so for a moment they may not match.
     pub(crate) fn config(&self) -> Arc<ServerConfig> {
         let mut state = lock(&self.state);
-        if state.read_at.elapsed() >= AGE_MAX {
-            let texts = read(&self.files);
-            if texts != state.texts {
-                match parse(&texts) {
+        if state.read_at.elapsed() >= RELOAD_INTERVAL {
+            let pem_contents = read_pem_files(&self.files);
+            if pem_contents != state.pem_contents {
+                match parse_tls_config(&pem_contents) {
                     Ok(config) => state.config = config,
                     Err(error) => tracing::warn!(error, "the former certificate stays in use"),
                 }
             }
-            (state.read_at, state.texts) = (Instant::now(), texts);
+            (state.read_at, state.pem_contents) = (Instant::now(), pem_contents);
         }
         Arc::clone(&state.config)
     }

@@ -3,13 +3,13 @@
 
 use crate::access::Right;
 use crate::error::from_client_error;
-use crate::headers::{new_object, signed, tag};
+use crate::headers::{new_object, saturating_i64, to_s3_etag};
 use crate::lock;
-use crate::multipart::part_tag;
-use crate::put::Conditions;
-use crate::sums::{Algorithm, ObjectChecksum, field, with_sum};
-use crate::tree::{OpenFile, Tree};
-use crate::uploads::{Outcome, Part, Upload, no_such_upload};
+use crate::multipart::part_etag;
+use crate::put::WritePreconditions;
+use crate::sums::{ChecksumAlgorithm, ObjectChecksum, field, with_checksum};
+use crate::tree::{CallerFileSystem, OpenFile};
+use crate::uploads::{CompletedUpload, Part, Upload, no_such_upload};
 use ebb_bucket::PART_BYTES_MIN;
 use ebb_metaplane_protocol::object::Etag;
 use futures::TryStreamExt;
@@ -24,14 +24,14 @@ use std::time::Duration;
 /// Maximum time for which CompleteMultipartUpload sends nothing. After this time the reply begins,
 /// and white space keeps the connection alive until the result is known. Clients wait only a minute
 /// for a byte, and copying parts or writing through to the bucket may take longer.
-const QUIET_MAX: Duration = Duration::from_secs(10);
+const KEEP_ALIVE_START_DELAY: Duration = Duration::from_secs(10);
 
 /// The parts, checksum, size and preconditions that a CompleteMultipartUpload request declares.
 struct CompleteRequest {
     parts: Vec<CompletedPart>,
     sum: Option<ObjectChecksum>,
     size: Option<i64>,
-    conditions: Conditions,
+    conditions: WritePreconditions,
 }
 
 /// Validates the client's list of parts. Returns these parts, and the etag and checksum of the
@@ -39,9 +39,9 @@ struct CompleteRequest {
 fn validate_parts(
     upload: &Upload,
     declared: &mut CompleteRequest,
-) -> S3Result<(Vec<Part>, Outcome)> {
+) -> S3Result<(Vec<Part>, CompletedUpload)> {
     let state = lock(&upload.state);
-    if state.is_broken {
+    if state.has_failed_write {
         return Err(s3_error!(NoSuchUpload, "a write of this upload has failed: begin it again"));
     }
     if !declared.parts.is_sorted_by(|a, b| a.part_number <= b.part_number) {
@@ -62,7 +62,7 @@ fn validate_parts(
                 field!(listed, sum.algorithm).as_ref().is_some_and(|text| *text != sum.text)
             };
             !received.sum.iter().any(is_other)
-                && listed.e_tag.as_ref().is_some_and(|etag| etag.weak_cmp(&part_tag(received)))
+                && listed.e_tag.as_ref().is_some_and(|etag| etag.weak_cmp(&part_etag(received)))
         };
         let why =
             || s3_error!(InvalidPart, "there is no part {number} with this etag and checksum");
@@ -72,7 +72,7 @@ fn validate_parts(
         return Err(s3_error!(EntityTooSmall, "each part but the last must have 5 MiB"));
     }
     let size: u64 = parts.iter().map(|part| part.received.size).sum();
-    if declared.size.is_some_and(|claimed| claimed != signed(size)) {
+    if declared.size.is_some_and(|claimed| claimed != saturating_i64(size)) {
         return Err(s3_error!(InvalidRequest, "the parts have {size} bytes"));
     }
     let sums = parts.iter().map(|part| Some((part.received.sum.as_ref()?, part.received.size)));
@@ -92,14 +92,18 @@ fn validate_parts(
     }
     let md5 = parts.iter().fold(Md5::new(), |md5, part| md5.chain_update(part.received.md5));
     let etag = Etag { hash: md5.finalize().into(), parts: parts.len() as u16 };
-    Ok((parts, Outcome { etag, sum }))
+    Ok((parts, CompletedUpload { etag, sum }))
 }
 
-impl Tree {
+impl CallerFileSystem {
     /// Returns a file that consists of exactly `parts`. That is the upload's own file if the parts
     /// are already at their final offsets, and else a new file into which the parts are copied. The
     /// upload must no longer accept writes.
-    async fn assemble(&self, upload: &Upload, parts: &[Part]) -> S3Result<Arc<OpenFile>> {
+    async fn assemble_parts_into_file(
+        &self,
+        upload: &Upload,
+        parts: &[Part],
+    ) -> S3Result<Arc<OpenFile>> {
         let mut size = 0;
         let mut offset = |part: &Part| {
             size += part.received.size;
@@ -107,18 +111,22 @@ impl Tree {
         };
         let parts: Vec<_> = parts.iter().map(|part| (offset(part), part)).collect();
         let is_in_place = lock(&upload.state).allocator.end <= size
-            && parts.iter().all(|(at, part)| part.place.is_overflow || part.place.at == *at);
+            && parts
+                .iter()
+                .all(|(at, part)| part.place.is_in_overflow_file || part.place.at == *at);
         let assembled_file = match is_in_place {
             true => Arc::clone(&upload.file),
-            false => self.begin(&upload.path, &Conditions::default()).await?,
+            false => {
+                self.create_object_tmpfile(&upload.path, &WritePreconditions::default()).await?
+            }
         };
         for (mut at, Part { place, received, .. }) in parts {
-            let from = match upload.overflow.get().filter(|_| place.is_overflow) {
-                Some(overflow) => overflow,
+            let from = match upload.overflow_file.get().filter(|_| place.is_in_overflow_file) {
+                Some(overflow_file) => overflow_file,
                 None if is_in_place => continue,
                 None => &upload.file,
             };
-            let mut pieces = self.pieces_of(from, place.at..place.at + received.size);
+            let mut pieces = self.stream_file_range(from, place.at..place.at + received.size);
             while let Some(piece) = pieces.try_next().await.map_err(from_client_error)? {
                 self.write(&assembled_file, at, &piece).await.map_err(from_client_error)?;
                 at += piece.len() as u64;
@@ -127,12 +135,12 @@ impl Tree {
         Ok(assembled_file)
     }
 
-    async fn finish(
+    async fn assemble_and_publish_upload(
         self,
         id: String,
         upload: Arc<Upload>,
         mut declared: CompleteRequest,
-    ) -> S3Result<Outcome> {
+    ) -> S3Result<CompletedUpload> {
         let uploads = &self.gateway.uploads;
         let mut assembled_file = upload.assembled_file.lock().await;
         if uploads.get(&id, &upload.target).is_err() {
@@ -153,10 +161,10 @@ impl Tree {
                 return Err(s3_error!(InvalidPart, "an earlier Complete listed other parts"));
             }
             None => {
-                let assembled = self.assemble(&upload, &parts).await;
+                let assembled = self.assemble_parts_into_file(&upload, &parts).await;
                 // If assembling fails, mark the upload as broken: the partial copy may have
                 // overwritten parts that this request didn't list, and a retry might list them.
-                assembled.inspect_err(|_| lock(&upload.state).is_broken = true)?
+                assembled.inspect_err(|_| lock(&upload.state).has_failed_write = true)?
             }
         };
         *assembled_file = Some((outcome.clone(), Arc::clone(&file)));
@@ -165,7 +173,7 @@ impl Tree {
         let sizes: Vec<_> =
             sizes.into_iter().map(|(n, s)| (n, outcome.sum.as_ref().and(s))).collect();
         let object = new_object(upload.headers.clone(), outcome.etag, outcome.sum.as_ref(), &sizes);
-        match self.publish(&file, &object, &upload.path, &declared.conditions).await {
+        match self.publish_object(&file, &object, &upload.path, &declared.conditions).await {
             Ok(_) => uploads.end(&id, Some((upload.target.clone(), outcome.clone()))),
             Err(e) => {
                 // After 404, 409 or 412 the upload stays open, and the client may try again. After
@@ -180,11 +188,12 @@ impl Tree {
         Ok(outcome)
     }
 
-    pub(crate) async fn complete(
+    pub(crate) async fn complete_multipart_upload(
         self,
         request: S3Request<CompleteMultipartUploadInput>,
     ) -> S3Result<CompleteMultipartUploadOutput> {
-        let (algorithm, mut input) = (Algorithm::of_request(&request.headers)?, request.input);
+        let (algorithm, mut input) =
+            (ChecksumAlgorithm::of_request(&request.headers)?, request.input);
         let sum = algorithm.and_then(|algorithm| {
             Some(ObjectChecksum { algorithm, text: field!(input, algorithm).take()? })
         });
@@ -193,20 +202,20 @@ impl Tree {
             return Err(s3_error!(MalformedXML, "an upload needs at least one part"));
         }
         let conditions =
-            Conditions { if_match: input.if_match, if_none_match: input.if_none_match };
+            WritePreconditions { if_match: input.if_match, if_none_match: input.if_none_match };
         let declared = CompleteRequest { parts, sum, size: input.mpu_object_size, conditions };
-        let (id, target) = (input.upload_id, self.target(&input.bucket, &input.key));
-        let found = self.upload(&id, &input.bucket, &input.key).await;
-        let reply = move |Outcome { etag, sum }| {
+        let (id, target) = (input.upload_id, self.upload_target(&input.bucket, &input.key));
+        let found = self.find_upload(&id, &input.bucket, &input.key).await;
+        let reply = move |CompletedUpload { etag, sum }| {
             let output = CompleteMultipartUploadOutput {
                 location: Some(format!("/{}/{}", input.bucket, input.key)),
                 bucket: Some(input.bucket),
                 key: Some(input.key),
-                e_tag: Some(tag(etag)),
+                e_tag: Some(to_s3_etag(etag)),
                 checksum_type: sum.as_ref().map(|sum| ChecksumType::from_static(sum.kind())),
                 ..Default::default()
             };
-            with_sum!(output, sum)
+            with_checksum!(output, sum)
         };
         let upload = match found {
             Ok(upload) => upload,
@@ -215,10 +224,10 @@ impl Tree {
         };
         // Complete the upload in a separate task, so that the work finishes even if the client
         // disconnects and the reply's body is dropped.
-        let task = tokio::spawn(self.finish(id, upload, declared));
+        let task = tokio::spawn(self.assemble_and_publish_upload(id, upload, declared));
         let mut finishing =
             Box::pin(async move { task.await.map_err(S3Error::internal_error)?.map(reply) });
-        match tokio::time::timeout(QUIET_MAX, &mut finishing).await {
+        match tokio::time::timeout(KEEP_ALIVE_START_DELAY, &mut finishing).await {
             Ok(finished) => finished,
             Err(_) => {
                 Ok(CompleteMultipartUploadOutput { future: Some(finishing), ..Default::default() })

@@ -2,12 +2,12 @@
 //! when the last object below the folder is deleted (R127).
 
 use crate::access::Right;
-use crate::error::{contended, from_client_error, is_not_found};
+use crate::error::{from_client_error, is_not_found, too_many_conflicts_error};
 use crate::get::check_version;
-use crate::headers::{etag_of, signed, timestamp};
+use crate::headers::{etag_of, saturating_i64, timestamp};
 use crate::keys::Path;
-use crate::read::size_of;
-use crate::tree::{ATTEMPTS, Tree, pause};
+use crate::read::object_size_bytes;
+use crate::tree::{CONFLICT_ATTEMPTS_MAX, CallerFileSystem, pause_before_retry};
 use ebb_client::{ClientError, InodeId};
 use ebb_http::conditions::check_write;
 use ebb_metaplane_protocol::FsError;
@@ -17,10 +17,10 @@ use s3s::dto::*;
 use s3s::{S3Result, s3_error};
 
 /// Maximum number of keys in one DeleteObjects request.
-const KEYS_MAX: usize = 1_000;
+const KEYS_PER_REQUEST_MAX: usize = 1_000;
 /// Maximum number of keys of one DeleteObjects request that are deleted concurrently. Concurrent
 /// deletes share Raft log entries.
-const AT_ONCE: usize = 32;
+const CONCURRENT_DELETES_MAX: usize = 32;
 
 /// The preconditions of a delete: the object's etag, size and modification time.
 struct DeleteConditions {
@@ -29,44 +29,44 @@ struct DeleteConditions {
     time: Option<Timestamp>,
 }
 
-impl Tree {
+impl CallerFileSystem {
     /// Deletes the object at `path` if it meets `conditions`. As in S3, a missing object is no
     /// error.
-    async fn remove(&self, path: &Path, conditions: &DeleteConditions) -> S3Result<()> {
+    async fn delete_object_at(&self, path: &Path, conditions: &DeleteConditions) -> S3Result<()> {
         let DeleteConditions { etag, size, time } = conditions;
         let has_conditions = etag.is_some() || size.is_some() || time.is_some();
-        for attempt in 0..ATTEMPTS {
-            pause(attempt).await;
+        for attempt in 0..CONFLICT_ATTEMPTS_MAX {
+            pause_before_retry(attempt).await;
             let (folders, found) = self.find(path, Right::Write).await?;
             let Some(attr) = found else { return Ok(()) };
             check_write(Some(&etag_of(&attr).to_string()), etag.as_ref(), None)?;
-            if size.is_some_and(|size| size != signed(size_of(&attr)))
+            if size.is_some_and(|size| size != saturating_i64(object_size_bytes(&attr)))
                 || time.as_ref().is_some_and(|time| *time != timestamp(attr.mtime))
             {
                 return Err(s3_error!(PreconditionFailed, "the object has another size or time"));
             }
-            let (dir, what) = match (path.is_marker, folders.above.last()) {
+            let (dir, what) = match (path.is_folder_marker, folders.ancestor_inodes.last()) {
                 (true, Some(parent)) => {
                     // Deleting a folder's marker (the object `folder/`) may remove the folder, so
                     // the caller needs the right to write the parent folder.
-                    self.folders(path.split().0, 0, Right::Write).await?;
+                    self.resolve_folders(path.split().0, 0, Right::Write).await?;
                     (*parent, Deleted::Marker)
                 }
                 _ => (folders.dir.inode, Deleted::File(has_conditions.then_some(attr.etag))),
             };
-            match self.limited_call(self.fs.delete(dir, path.split().1, what)).await {
+            match self.call_within_user_limit(self.fs.delete(dir, path.split().1, what)).await {
                 // Another request has changed the name in the meantime: try again.
                 Err(ClientError::Fs(
                     FsError::Exists | FsError::IsDirectory | FsError::NotEmpty,
                 )) => {}
                 Err(e) if !is_not_found(&e) => return Err(from_client_error(e)),
                 _ => {
-                    self.prune(path).await;
+                    self.remove_empty_parent_folders(path).await;
                     return Ok(());
                 }
             }
         }
-        Err(contended())
+        Err(too_many_conflicts_error())
     }
 
     pub(crate) async fn delete(self, input: DeleteObjectInput) -> S3Result<DeleteObjectOutput> {
@@ -77,15 +77,15 @@ impl Tree {
             size: input.if_match_size,
             time: input.if_match_last_modified_time,
         };
-        self.remove(&path, &conditions).await.map(|()| DeleteObjectOutput::default())
+        self.delete_object_at(&path, &conditions).await.map(|()| DeleteObjectOutput::default())
     }
 
     pub(crate) async fn delete_many(
         self,
         input: DeleteObjectsInput,
     ) -> S3Result<DeleteObjectsOutput> {
-        if input.delete.objects.len() > KEYS_MAX {
-            return Err(s3_error!(MalformedXML, "at most {KEYS_MAX} keys"));
+        if input.delete.objects.len() > KEYS_PER_REQUEST_MAX {
+            return Err(s3_error!(MalformedXML, "at most {KEYS_PER_REQUEST_MAX} keys"));
         }
         self.check_bucket(&input.bucket).await?;
         let (tree, bucket) = (&self, &input.bucket);
@@ -98,14 +98,15 @@ impl Tree {
                     size,
                     time: last_modified_time,
                 };
-                tree.remove(&tree.path(bucket, &key)?, &conditions).await
+                tree.delete_object_at(&tree.path(bucket, &key)?, &conditions).await
             };
             let removed = removed.await;
             let result = removed.as_ref().map_or_else(|e| e.code().as_str(), |()| "ok");
             tree.context.audit(Some(&format!("{bucket}/{key}")), None, result);
             (removed, Some(key), version_id)
         });
-        let results: Vec<_> = futures::stream::iter(each).buffered(AT_ONCE).collect().await;
+        let results: Vec<_> =
+            futures::stream::iter(each).buffered(CONCURRENT_DELETES_MAX).collect().await;
         let (mut deleted, mut errors) = (Vec::new(), Vec::new());
         for (result, key, version_id) in results {
             match result {
@@ -125,12 +126,12 @@ impl Tree {
     }
 
     pub(crate) async fn delete_bucket(&self, bucket: &str) -> S3Result<()> {
-        if bucket == self.gateway.buckets.own {
+        if bucket == self.gateway.buckets.cluster_bucket {
             return Err(s3_error!(AccessDenied, "the cluster's own bucket can't be deleted here"));
         }
-        self.folders(&[], 0, Right::Write).await?;
-        self.folders(&[bucket.to_owned()], 1, Right::Write).await?;
-        match self.limited_call(self.fs.rmdir(InodeId::ROOT, bucket.as_bytes())).await {
+        self.resolve_folders(&[], 0, Right::Write).await?;
+        self.resolve_folders(&[bucket.to_owned()], 1, Right::Write).await?;
+        match self.call_within_user_limit(self.fs.rmdir(InodeId::ROOT, bucket.as_bytes())).await {
             Err(ClientError::Fs(FsError::NotEmpty)) => Err(s3_error!(BucketNotEmpty)),
             Err(e) if is_not_found(&e) => Err(s3_error!(NoSuchBucket)),
             removed => removed.map_err(from_client_error),

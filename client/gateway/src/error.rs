@@ -8,21 +8,21 @@ use s3s::{S3Error, S3ErrorCode};
 
 /// Creates an S3 error with a custom code and HTTP status, for codes that AWS S3 doesn't have or
 /// sends with another status.
-pub(crate) fn custom(status: StatusCode, code: &'static str, message: String) -> S3Error {
+pub(crate) fn custom_s3_error(status: StatusCode, code: &'static str, message: String) -> S3Error {
     let mut error = S3Error::with_message(S3ErrorCode::Custom(code.into()), message);
     error.set_status_code(status);
     error
 }
 
 /// The error for a key that is a file and a folder at once.
-pub(crate) fn key_conflict() -> S3Error {
+pub(crate) fn file_folder_conflict_error() -> S3Error {
     let why = "a name can't be both an object and a prefix of others: delete one, or choose \
                another key";
-    custom(StatusCode::CONFLICT, "KeyConflict", why.into())
+    custom_s3_error(StatusCode::CONFLICT, "KeyConflict", why.into())
 }
 
 /// The error for a request that ran out of attempts, because other requests kept changing its key.
-pub(crate) fn contended() -> S3Error {
+pub(crate) fn too_many_conflicts_error() -> S3Error {
     S3Error::with_message(S3ErrorCode::SlowDown, "others keep changing this key: try again")
 }
 
@@ -39,10 +39,10 @@ pub(crate) fn from_client_error(e: ClientError) -> S3Error {
             S3ErrorCode::ServiceUnavailable
         }
         libc::ENOSPC => {
-            return custom(StatusCode::INSUFFICIENT_STORAGE, "InsufficientStorage", text);
+            return custom_s3_error(StatusCode::INSUFFICIENT_STORAGE, "InsufficientStorage", text);
         }
-        libc::EDQUOT => return custom(StatusCode::FORBIDDEN, "QuotaExceeded", text),
-        libc::EISDIR | libc::ENOTDIR => return key_conflict(),
+        libc::EDQUOT => return custom_s3_error(StatusCode::FORBIDDEN, "QuotaExceeded", text),
+        libc::EISDIR | libc::ENOTDIR => return file_folder_conflict_error(),
         libc::EBUSY | libc::EPERM | libc::EACCES | libc::EROFS => S3ErrorCode::AccessDenied,
         libc::ENAMETOOLONG => S3ErrorCode::KeyTooLongError,
         libc::EFBIG => S3ErrorCode::EntityTooLarge,

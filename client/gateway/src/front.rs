@@ -4,7 +4,7 @@
 //! s3s buffers a whole `aws-chunked` chunk, or a whole XML body, before it passes a byte on, and
 //! the client chooses their sizes. So this module counts and limits the bytes that s3s buffers.
 
-use crate::access::{Caller, Gate};
+use crate::access::{Caller, S3AuthHooks};
 use crate::server::Gateway;
 use crate::service::Service;
 use crate::shares::Share;
@@ -32,15 +32,15 @@ use tokio::time::{Instant, Sleep};
 
 /// Number of body bytes that the S3 library s3s may buffer for each request without being charged
 /// to the gateway's memory limit.
-const HELD_BYTES: usize = 128 << 10;
+const UNCHARGED_BUFFER_BYTES: usize = 128 << 10;
 /// Maximum size in bytes of an XML request body. A list of 10,000 parts with checksums has about 2
 /// MiB.
-const XML_BYTES_MAX: usize = 4 << 20;
+const XML_BODY_BYTES_MAX: usize = 4 << 20;
 /// Maximum time for which a client may send nothing in the middle of a request body.
-const BODY_IDLE: Duration = Duration::from_secs(60);
+const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The rest of a refused request's body is read and discarded for this long. Otherwise the client
 /// may see a connection reset instead of the error.
-const LINGER: Duration = Duration::from_secs(2);
+const REFUSED_BODY_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The context of a request: its sender, its audit record, and its reservations of the gateway's
 /// limited resources. The context is stored in the request's extensions.
@@ -63,15 +63,16 @@ struct RequestState {
     was_body_polled: bool,
     /// Number of the request body's bytes that the S3 library s3s currently buffers.
     buffered_bytes: usize,
-    /// The request's reservation of gateway memory, for the buffered bytes above [`HELD_BYTES`].
-    excess: Option<Share>,
-    failure: Option<S3Error>,
+    /// The request's reservation of gateway memory, for the buffered bytes above
+    /// [`UNCHARGED_BUFFER_BYTES`].
+    buffer_memory_share: Option<Share>,
+    body_error: Option<S3Error>,
     /// The user's semaphore that lets only one large XML body be parsed at a time. `None` if the
     /// body isn't XML.
-    parses: Option<Arc<Semaphore>>,
+    xml_parse_permits: Option<Arc<Semaphore>>,
 }
 
-fn too_many() -> S3Error {
+fn too_many_requests_error() -> S3Error {
     s3_error!(SlowDown, "too many requests at a time")
 }
 
@@ -94,11 +95,16 @@ impl RequestContext {
 
     /// Counts the request against the user's limit of concurrent requests. Fails with `SlowDown` if
     /// the limit is reached.
-    pub(crate) fn admit(&self, gateway: &Gateway, user: &Arc<str>) -> S3Result<()> {
-        let request_share = gateway.requests.take(user, 1).ok_or_else(too_many)?;
+    pub(crate) fn admit_within_user_limit(
+        &self,
+        gateway: &Gateway,
+        user: &Arc<str>,
+    ) -> S3Result<()> {
+        let request_share =
+            gateway.request_limit.take(user, 1).ok_or_else(too_many_requests_error)?;
         let mut state = lock(&self.0);
-        (state.request_share, state.excess) =
-            (Some(request_share), Some(gateway.buffered.share(user)));
+        (state.request_share, state.buffer_memory_share) =
+            (Some(request_share), Some(gateway.buffer_memory_limit.share(user)));
         Ok(())
     }
 
@@ -118,18 +124,21 @@ impl RequestContext {
     /// Records that the request's body, if any, is XML, so that a large body is parsed only while
     /// holding the semaphore `permit`.
     pub(crate) fn limit_xml_parsing(&self, permit: Arc<Semaphore>) {
-        lock(&self.0).parses = Some(permit);
+        lock(&self.0).xml_parse_permits = Some(permit);
     }
 
     /// Drives `work`, the request's future in the S3 library s3s. s3s parses a whole XML body in
     /// one poll, which blocks the thread. So a user's requests with large XML bodies are polled one
     /// at a time, while another thread takes over the runtime's other tasks.
-    async fn poll_fairly<T>(&self, work: impl Future<Output = T>) -> T {
+    async fn poll_with_xml_parse_limit<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
             let semaphore = {
                 let state = lock(&self.0);
-                state.parses.clone().filter(|_| state.buffered_bytes > HELD_BYTES)
+                state
+                    .xml_parse_permits
+                    .clone()
+                    .filter(|_| state.buffered_bytes > UNCHARGED_BUFFER_BYTES)
             };
             let mut permit = None;
             if let Some(semaphore) = semaphore {
@@ -150,26 +159,26 @@ impl RequestContext {
 
     /// Records that the S3 library s3s has passed `bytes` bytes of the body on to the handler, and
     /// no longer buffers them.
-    pub(crate) fn release_buffered(&self, bytes: usize) {
+    pub(crate) fn release_buffered_bytes(&self, bytes: usize) {
         let mut state = lock(&self.0);
         // Subtract 1 KiB more for the framing of an `aws-chunked` chunk, which was counted on
         // arrival but never reaches the handler.
         state.buffered_bytes = state.buffered_bytes.saturating_sub(bytes + 1_024);
-        state.resize_share();
+        state.resize_buffer_memory_share();
     }
 
-    fn add_buffered(&self, bytes: usize) -> S3Result<()> {
+    fn charge_buffered_bytes(&self, bytes: usize) -> S3Result<()> {
         let mut state = lock(&self.0);
         state.buffered_bytes += bytes;
         let why =
             || s3_error!(SlowDown, "no memory for this body now: send smaller chunks or parts");
-        state.resize_share().then_some(()).ok_or_else(why)
+        state.resize_buffer_memory_share().then_some(()).ok_or_else(why)
     }
 
     /// Stores an error of the request body, to be sent as the reply. Returns a placeholder for the
     /// S3 library s3s, which would replace the real error by a generic one.
-    fn fail(&self, error: S3Error) -> StdError {
-        lock(&self.0).failure = Some(error);
+    fn record_body_error(&self, error: S3Error) -> StdError {
+        lock(&self.0).body_error = Some(error);
         "the body was not received".into()
     }
 }
@@ -177,9 +186,11 @@ impl RequestContext {
 impl RequestState {
     /// Resizes the request's reservation of gateway memory to match its buffered bytes. Returns
     /// `false` if the memory limit doesn't allow that.
-    fn resize_share(&mut self) -> bool {
-        let excess = self.buffered_bytes.saturating_sub(HELD_BYTES);
-        self.excess.as_mut().map_or(excess == 0, |share| share.set(excess))
+    fn resize_buffer_memory_share(&mut self) -> bool {
+        let buffer_memory_share = self.buffered_bytes.saturating_sub(UNCHARGED_BUFFER_BYTES);
+        self.buffer_memory_share
+            .as_mut()
+            .map_or(buffer_memory_share == 0, |share| share.set(buffer_memory_share))
     }
 }
 
@@ -187,11 +198,11 @@ impl RequestState {
 struct LimitedBody {
     body: Option<Incoming>,
     context: RequestContext,
-    idle: Pin<Box<Sleep>>,
-    is_waiting: bool,
+    idle_timer: Pin<Box<Sleep>>,
+    is_idle_timer_running: bool,
     /// Completes when the caller's token loses a right that the request needs. The handler can't
     /// detect that itself while the S3 library s3s is still collecting a chunk.
-    refusal: Mutex<Fuse<BoxFuture<'static, S3Error>>>,
+    access_denial: Mutex<Fuse<BoxFuture<'static, S3Error>>>,
     /// Whether the client has sent `Expect: 100-continue`, and has not yet been told to send the
     /// body.
     expects_continue: bool,
@@ -210,26 +221,28 @@ impl hyper::body::Body for LimitedBody {
         this.expects_continue = false;
         let Some(body) = &mut this.body else { return Poll::Ready(None) };
         let Poll::Ready(next) = Pin::new(body).poll_frame(cx) else {
-            if let Poll::Ready(refusal) = lock(&this.refusal).poll_unpin(cx) {
-                return Poll::Ready(Some(Err(this.context.fail(refusal))));
+            if let Poll::Ready(access_denial) = lock(&this.access_denial).poll_unpin(cx) {
+                return Poll::Ready(Some(Err(this.context.record_body_error(access_denial))));
             }
-            if !std::mem::replace(&mut this.is_waiting, true) {
-                this.idle.as_mut().reset(Instant::now() + BODY_IDLE);
+            if !std::mem::replace(&mut this.is_idle_timer_running, true) {
+                this.idle_timer.as_mut().reset(Instant::now() + BODY_IDLE_TIMEOUT);
             }
-            ready!(this.idle.as_mut().poll(cx));
+            ready!(this.idle_timer.as_mut().poll(cx));
             let late = s3_error!(RequestTimeout, "the rest of the body did not arrive in time");
-            return Poll::Ready(Some(Err(this.context.fail(late))));
+            return Poll::Ready(Some(Err(this.context.record_body_error(late))));
         };
-        this.is_waiting = false;
+        this.is_idle_timer_running = false;
         let Some(frame) = next else {
             this.body = None;
             return Poll::Ready(None);
         };
         let frame = frame.map_err(|e| s3_error!(IncompleteBody, "the body ended early: {e}"));
         let frame = frame.and_then(|frame| {
-            this.context.add_buffered(frame.data_ref().map_or(0, Bytes::len)).map(|()| frame)
+            this.context
+                .charge_buffered_bytes(frame.data_ref().map_or(0, Bytes::len))
+                .map(|()| frame)
         });
-        Poll::Ready(Some(frame.map_err(|e| this.context.fail(e))))
+        Poll::Ready(Some(frame.map_err(|e| this.context.record_body_error(e))))
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -242,7 +255,7 @@ impl Drop for LimitedBody {
         let rest = self.body.take().filter(|body| !self.expects_continue && !body.is_end_stream());
         if let (Some(mut rest), Ok(runtime)) = (rest, Handle::try_current()) {
             let read = async move { while let Some(Ok(_)) = rest.frame().await {} };
-            runtime.spawn(async { tokio::time::timeout(LINGER, read).await });
+            runtime.spawn(async { tokio::time::timeout(REFUSED_BODY_DRAIN_TIMEOUT, read).await });
         }
     }
 }
@@ -274,9 +287,9 @@ impl Drop for RunToCompletion {
 
 /// The gateway's domain, for virtual-hosted-style requests: a host name `BUCKET.DOMAIN` names the
 /// bucket. With any other host name, the bucket is in the URL's path.
-struct Domain(String);
+struct VirtualHostDomain(String);
 
-impl S3Host for Domain {
+impl S3Host for VirtualHostDomain {
     fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
         let name = host.rsplit_once(':').map_or(host, |(name, _port)| name);
         Ok(match name.strip_suffix(&self.0).and_then(|rest| rest.strip_suffix('.')) {
@@ -286,24 +299,24 @@ impl S3Host for Domain {
     }
 }
 
-pub(crate) struct Front {
+pub(crate) struct HttpFrontend {
     gateway: Arc<Gateway>,
     service: S3Service,
-    next_id: AtomicU64,
+    next_request_id: AtomicU64,
 }
 
-impl Front {
+impl HttpFrontend {
     pub(crate) fn new(gateway: Arc<Gateway>, domain: String) -> Arc<Self> {
         let mut config = S3Config::default();
-        config.xml_max_body_size = XML_BYTES_MAX;
+        config.xml_max_body_size = XML_BODY_BYTES_MAX;
         config.normalize_forward_slash_path = false;
         let mut builder = S3ServiceBuilder::new(Service(Arc::clone(&gateway)));
         builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
-        builder.set_host(Domain(domain));
-        builder.set_auth(Gate(Arc::clone(&gateway)));
-        builder.set_access(Gate(Arc::clone(&gateway)));
-        let next_id = AtomicU64::new(getrandom::u64().unwrap_or_default());
-        Arc::new(Self { gateway, service: builder.build(), next_id })
+        builder.set_host(VirtualHostDomain(domain));
+        builder.set_auth(S3AuthHooks(Arc::clone(&gateway)));
+        builder.set_access(S3AuthHooks(Arc::clone(&gateway)));
+        let next_request_id = AtomicU64::new(getrandom::u64().unwrap_or_default());
+        Arc::new(Self { gateway, service: builder.build(), next_request_id })
     }
 
     /// Returns the HTTP request handler for one of the gateway's ports. `may_forward` is true for
@@ -326,25 +339,28 @@ impl Front {
         let (context, expects_continue) =
             (RequestContext::default(), request.headers().contains_key(EXPECT));
         let from = request.extensions().get().copied();
-        if sts::is_login(&request) {
-            return Ok(Box::pin(sts::answer(&self.gateway, request, from)).await);
+        if sts::is_sts_request(&request) {
+            return Ok(Box::pin(sts::handle_sts_request(&self.gateway, request, from)).await);
         }
-        if !may_forward && let Some(page) = upload_lists::answer(&self.gateway, &request) {
+        if !may_forward
+            && let Some(page) = upload_lists::answer_peer_page_request(&self.gateway, &request)
+        {
             request.extensions().get().into_iter().for_each(|OnProof(proved)| proved());
             return Ok(page);
         }
         lock(&context.0).from = from;
         let source = request.headers().get("x-amz-copy-source").cloned();
-        let owner = may_forward.then(|| peers::owner(&self.gateway, request.uri())).flatten();
+        let owner =
+            may_forward.then(|| peers::remote_upload_owner(&self.gateway, request.uri())).flatten();
         let mut reply = if is_form(request.method(), request.headers()) {
-            refusal(s3_error!(NotImplemented, "forms can't upload: use a presigned PUT"))?
+            error_response(s3_error!(NotImplemented, "forms can't upload: use a presigned PUT"))?
         } else if let Some((owner, user)) = owner {
             // A valid upload id counts as authentication of the connection, because only a signed
             // request can have obtained the id.
             request.extensions().get().into_iter().for_each(|OnProof(proved)| proved());
             let passing = async {
-                context.admit(&self.gateway, &user)?;
-                peers::forward(&self.gateway.key, owner, request).await
+                context.admit_within_user_limit(&self.gateway, &user)?;
+                peers::forward_to_upload_owner(&self.gateway.key, owner, request).await
             };
             match Box::pin(passing).await {
                 Ok(reply) => {
@@ -353,7 +369,7 @@ impl Front {
                     let keep = move |frame| (frame, &context).0;
                     return Ok(reply.map(|body| Body::http_body(body.map_frame(keep))));
                 }
-                Err(error) => refusal(error)?,
+                Err(error) => error_response(error)?,
             }
         } else {
             request.extensions_mut().insert(context.clone());
@@ -362,9 +378,9 @@ impl Front {
                 false => Body::http_body(LimitedBody {
                     body: Some(body),
                     context: context.clone(),
-                    idle: Box::pin(tokio::time::sleep(BODY_IDLE)),
-                    is_waiting: false,
-                    refusal: Arc::clone(&self.gateway)
+                    idle_timer: Box::pin(tokio::time::sleep(BODY_IDLE_TIMEOUT)),
+                    is_idle_timer_running: false,
+                    access_denial: Arc::clone(&self.gateway)
                         .wait_for_denial(context.clone())
                         .boxed()
                         .fuse()
@@ -372,22 +388,26 @@ impl Front {
                     expects_continue,
                 }),
             });
-            context.poll_fairly(self.service.call(request)).await?
+            context.poll_with_xml_parse_limit(self.service.call(request)).await?
         };
-        let (was_body_polled, failure) = {
+        let (was_body_polled, body_error) = {
             let mut state = lock(&context.0);
-            (state.was_body_polled, state.failure.take())
+            (state.was_body_polled, state.body_error.take())
         };
-        if let Some(failure) = failure.filter(|_| !reply.status().is_success()) {
-            reply = refusal(failure)?;
+        if let Some(body_error) = body_error.filter(|_| !reply.status().is_success()) {
+            reply = error_response(body_error)?;
         }
-        if let Some(bytes) = reply.body().bytes().filter(|bytes| bytes.len() > HELD_BYTES) {
+        if let Some(bytes) =
+            reply.body().bytes().filter(|bytes| bytes.len() > UNCHARGED_BUFFER_BYTES)
+        {
             // Charge a large reply to the user's memory limit: a listing can have 6 MB, which stay
             // in memory until the client reads them.
             let user = lock(&context.0).user.clone().unwrap_or_default();
-            match self.gateway.buffered.take(&user, bytes.len()) {
-                Some(share) => *reply.body_mut() = Body::from(share.until_sent(bytes)),
-                None => reply = refusal(s3_error!(SlowDown, "no memory for this reply now"))?,
+            match self.gateway.buffer_memory_limit.take(&user, bytes.len()) {
+                Some(share) => *reply.body_mut() = Body::from(share.attach_to_bytes(bytes)),
+                None => {
+                    reply = error_response(s3_error!(SlowDown, "no memory for this reply now"))?
+                }
             }
         }
         if let Some(status) = reply.extensions_mut().remove() {
@@ -406,16 +426,16 @@ impl Front {
             .and_then(|text| text.split_once("<Code>")?.1.split_once('<'));
         let source = source.as_ref().and_then(|source| source.to_str().ok());
         context.audit(None, source, code.map_or("ok", |(code, _)| code));
-        Ok(with_id(reply, self.next_id.fetch_add(1, Ordering::Relaxed)))
+        Ok(with_request_id(reply, self.next_request_id.fetch_add(1, Ordering::Relaxed)))
     }
 }
 
-fn refusal(error: S3Error) -> Result<HttpResponse, HttpError> {
+fn error_response(error: S3Error) -> Result<HttpResponse, HttpError> {
     error.to_http_response().map_err(|e| HttpError::new(Box::new(e)))
 }
 
 /// Adds a request id to a reply: as a header, and in the XML of an error.
-fn with_id(mut reply: HttpResponse, id: u64) -> HttpResponse {
+fn with_request_id(mut reply: HttpResponse, id: u64) -> HttpResponse {
     let id = format!("{id:016X}");
     let text = reply.body().bytes().filter(|_| reply.status().as_u16() >= 400);
     if let Some(begin) = text.as_ref().and_then(|text| text.strip_suffix(b"</Error>")) {

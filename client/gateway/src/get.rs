@@ -1,10 +1,13 @@
 //! GET and HEAD of an object, with ranges, parts and conditions.
 
 use crate::error::from_client_error;
-use crate::headers::{etag_of, for_reply, part_of, signed, sum_of, tag, timestamp};
-use crate::read::{Object, Pieces};
-use crate::sums::{ObjectChecksum, with_sum};
-use crate::tree::Tree;
+use crate::headers::{
+    etag_of, part_range_and_checksum, saturating_i64, stored_checksum, timestamp, to_reply_headers,
+    to_s3_etag,
+};
+use crate::read::{Object, ObjectByteStream};
+use crate::sums::{ObjectChecksum, with_checksum};
+use crate::tree::CallerFileSystem;
 use ebb_http::conditions::ReadConditions;
 use futures::StreamExt;
 use hyper::header::{CONTENT_RANGE, ETAG, HeaderValue, IF_RANGE};
@@ -15,11 +18,11 @@ use std::sync::Mutex;
 
 /// The version id that is reported for every object. S3 uses this id in a bucket without
 /// versioning.
-pub(crate) const VERSION: &str = "null";
+pub(crate) const NULL_VERSION_ID: &str = "null";
 
 pub(crate) fn check_version(version: Option<&str>) -> S3Result<()> {
     match version {
-        None | Some(VERSION) => Ok(()),
+        None | Some(NULL_VERSION_ID) => Ok(()),
         Some(_) => Err(s3_error!(NoSuchVersion, "objects have no versions here")),
     }
 }
@@ -29,7 +32,7 @@ struct ReadRequest<'a> {
     conditions: ReadConditions<'a>,
     range: Option<Range>,
     part: Option<i32>,
-    wants_sum: bool,
+    wants_checksum: bool,
     headers: &'a HeaderMap,
 }
 
@@ -44,27 +47,27 @@ macro_rules! read_request {
             if_modified_since: input.if_modified_since.as_ref(),
             if_unmodified_since: input.if_unmodified_since.as_ref(),
         };
-        let (range, part, wants_sum) =
+        let (range, part, wants_checksum) =
             (input.range, input.part_number, input.checksum_mode.is_some());
-        ReadRequest { conditions, range, part, wants_sum, headers: &$request.headers }
+        ReadRequest { conditions, range, part, wants_checksum, headers: &$request.headers }
     }};
 }
 
-fn put(headers: &mut HeaderMap, name: &'static str, value: impl ToString) {
+fn insert_header(headers: &mut HeaderMap, name: &'static str, value: impl ToString) {
     if let Ok(value) = HeaderValue::try_from(value.to_string()) {
         headers.insert(name, value);
     }
 }
 
 /// Checks the request's conditions. Returns the byte range to send, and the reply's headers.
-fn plan(
+fn reply_range_and_headers(
     object: &Object,
     key: &str,
     read_request: &ReadRequest<'_>,
 ) -> S3Result<(std::ops::Range<u64>, HeaderMap)> {
     let (etag, size) = (etag_of(&object.attr), object.size);
-    let mut headers = for_reply(&object.headers, key);
-    put(&mut headers, "etag", format_args!("\"{etag}\""));
+    let mut headers = to_reply_headers(&object.headers, key);
+    insert_header(&mut headers, "etag", format_args!("\"{etag}\""));
     let stale = S3ErrorCode::NotModified;
     read_request.conditions.check(&etag.to_string(), object.attr.mtime.0, stale).map_err(
         |mut e| {
@@ -76,7 +79,7 @@ fn plan(
     // download must not get the rest of another object.
     let is_same =
         read_request.headers.get(IF_RANGE).is_none_or(|etag| Some(etag) == headers.get(ETAG));
-    let sum = sum_of(&object.headers).filter(|_| read_request.wants_sum);
+    let sum = stored_checksum(&object.headers).filter(|_| read_request.wants_checksum);
     let kind = sum.as_ref().map(ObjectChecksum::kind);
     let (range, sum) = match (read_request.range.filter(|_| is_same), read_request.part) {
         (None, None) => (None, sum),
@@ -85,11 +88,11 @@ fn plan(
             let why = || s3_error!(InvalidRange, "the object has {size} bytes");
             (Some(range.ok_or_else(why)?), None)
         }
-        (None, Some(number)) if part_of(&object.headers, 1).is_some() => {
-            let part = part_of(&object.headers, u64::try_from(number).unwrap_or(0));
+        (None, Some(number)) if part_range_and_checksum(&object.headers, 1).is_some() => {
+            let part = part_range_and_checksum(&object.headers, u64::try_from(number).unwrap_or(0));
             let part = part.filter(|(range, _)| range.end <= size);
             let (range, text) = part.ok_or_else(|| s3_error!(InvalidPart))?;
-            put(&mut headers, "x-amz-mp-parts-count", etag.parts);
+            insert_header(&mut headers, "x-amz-mp-parts-count", etag.parts);
             let sum =
                 sum.zip(text).map(|(sum, text)| ObjectChecksum { text: text.to_owned(), ..sum });
             (Some(range), sum)
@@ -99,12 +102,12 @@ fn plan(
         (Some(_), Some(_)) => return Err(s3_error!(InvalidRequest, "give a range or a part")),
     };
     if let Some((sum, kind)) = sum.zip(kind) {
-        put(&mut headers, sum.algorithm.header(), sum.text);
-        put(&mut headers, "x-amz-checksum-type", kind);
+        insert_header(&mut headers, sum.algorithm.header(), sum.text);
+        insert_header(&mut headers, "x-amz-checksum-type", kind);
     }
     if let Some(range) = range.as_ref().filter(|range| !range.is_empty()) {
         let (first, last) = (range.start, range.end - 1);
-        put(&mut headers, "content-range", format_args!("bytes {first}-{last}/{size}"));
+        insert_header(&mut headers, "content-range", format_args!("bytes {first}-{last}/{size}"));
     }
     headers.insert("accept-ranges", HeaderValue::from_static("bytes"));
     Ok((range.unwrap_or(0..size), headers))
@@ -112,7 +115,7 @@ fn plan(
 
 /// Returns the streaming body of a GET reply. If a read fails, or the caller loses the right to
 /// read, the connection is closed, and the client sees a short body.
-fn body(tree: Tree, pieces: Pieces) -> StreamingBlob {
+fn streaming_reply_body(tree: CallerFileSystem, pieces: ObjectByteStream) -> StreamingBlob {
     let pieces = futures::stream::try_unfold((tree, pieces), async |(tree, mut pieces)| {
         tree.recheck_rights().await.map_err(from_client_error)?;
         let piece = pieces.next().await.transpose().map_err(from_client_error)?;
@@ -125,7 +128,7 @@ fn body(tree: Tree, pieces: Pieces) -> StreamingBlob {
     }))
 }
 
-impl Tree {
+impl CallerFileSystem {
     pub(crate) async fn get(
         &self,
         request: S3Request<GetObjectInput>,
@@ -135,16 +138,16 @@ impl Tree {
         let mut is_repeated = false;
         let (object, range, mut headers, pieces) = loop {
             let object = self.object(&path, true).await?;
-            let (range, headers) = plan(&object, &input.key, &read_request)?;
+            let (range, headers) = reply_range_and_headers(&object, &input.key, &read_request)?;
             // Read the first piece before sending the status, so that a failure can still be an
             // error reply.
-            let mut pieces = self.pieces(&object, range.clone());
+            let mut pieces = self.stream_object_range(&object, range.clone());
             match pieces.next().await.transpose() {
                 // Another program has replaced the object in the S3 bucket. Look the object up
                 // again, but only once.
                 Err(ebb_client::ClientError::Stale) if !is_repeated => is_repeated = true,
                 first => {
-                    pieces.ready = first.map_err(from_client_error)?;
+                    pieces.prefetched_bytes = first.map_err(from_client_error)?;
                     break (object, range, headers, pieces);
                 }
             }
@@ -157,8 +160,8 @@ impl Tree {
         }
         let range_text = headers.remove(CONTENT_RANGE);
         let output = GetObjectOutput {
-            body: Some(body(self.clone(), pieces)),
-            content_length: Some(signed(range.end - range.start)),
+            body: Some(streaming_reply_body(self.clone(), pieces)),
+            content_length: Some(saturating_i64(range.end - range.start)),
             content_range: range_text.and_then(|text| Some(text.to_str().ok()?.to_owned())),
             last_modified: Some(timestamp(object.attr.mtime)),
             ..Default::default()
@@ -172,9 +175,9 @@ impl Tree {
     ) -> S3Result<S3Response<HeadObjectOutput>> {
         let (input, read_request) = (&request.input, read_request!(request));
         let object = self.object(&self.path(&input.bucket, &input.key)?, false).await?;
-        let (range, headers) = plan(&object, &input.key, &read_request)?;
+        let (range, headers) = reply_range_and_headers(&object, &input.key, &read_request)?;
         let output = HeadObjectOutput {
-            content_length: Some(signed(range.end - range.start)),
+            content_length: Some(saturating_i64(range.end - range.start)),
             last_modified: Some(timestamp(object.attr.mtime)),
             ..Default::default()
         };
@@ -194,21 +197,21 @@ impl Tree {
         let object = self.object(&self.path(&input.bucket, &input.key)?, false).await?;
         let names = input.object_attributes.iter().flat_map(|names| names.as_str().split(','));
         let names: Vec<_> = names.map(str::trim).collect();
-        let checksum = sum_of(&object.headers).map(|sum| {
+        let checksum = stored_checksum(&object.headers).map(|sum| {
             let checksum_type = Some(ChecksumType::from_static(sum.kind()));
-            with_sum!(Checksum { checksum_type, ..Default::default() }, Some(&sum))
+            with_checksum!(Checksum { checksum_type, ..Default::default() }, Some(&sum))
         });
         let etag = etag_of(&object.attr);
-        let parts = part_of(&object.headers, 1).map(|_| GetObjectAttributesParts {
+        let parts = part_range_and_checksum(&object.headers, 1).map(|_| GetObjectAttributesParts {
             total_parts_count: Some(etag.parts.into()),
             ..Default::default()
         });
         let class = StorageClass::from_static(StorageClass::STANDARD);
         Ok(GetObjectAttributesOutput {
             checksum: checksum.filter(|_| names.contains(&"Checksum")),
-            e_tag: names.contains(&"ETag").then(|| tag(etag)),
+            e_tag: names.contains(&"ETag").then(|| to_s3_etag(etag)),
             object_parts: parts.filter(|_| names.contains(&"ObjectParts")),
-            object_size: names.contains(&"ObjectSize").then(|| signed(object.size)),
+            object_size: names.contains(&"ObjectSize").then(|| saturating_i64(object.size)),
             storage_class: names.contains(&"StorageClass").then_some(class),
             last_modified: Some(timestamp(object.attr.mtime)),
             ..Default::default()

@@ -3,7 +3,7 @@
 
 use crate::lock;
 use crate::sums::ObjectChecksum;
-use crate::tree::Tree;
+use crate::tree::CallerFileSystem;
 use ebb_client::{Attr, FileKind, InodeId, Time};
 use ebb_metaplane_protocol::object::{
     CHECKSUM, Etag, HEADERS, Headers, NewObject, PARTS, STORED_HTTP_HEADERS,
@@ -19,12 +19,12 @@ use std::sync::{Arc, Mutex};
 
 /// Number of bytes in an object's stored headers that are reserved for the gateway's own entries: a
 /// checksum, and the etag to which the checksum belongs.
-const OWN_BYTES: usize = 160;
+const RESERVED_RECORD_BYTES: usize = 160;
 /// Maximum number of files whose headers are cached. A full cache is cleared.
-const KNOWN_MAX: usize = 16_384;
-const USER: &str = "x-amz-meta-";
+const CACHED_FILES_MAX: usize = 16_384;
+const USER_METADATA_PREFIX: &str = "x-amz-meta-";
 
-pub(crate) fn tag(etag: Etag) -> ETag {
+pub(crate) fn to_s3_etag(etag: Etag) -> ETag {
     ETag::Strong(etag.to_string())
 }
 
@@ -44,17 +44,17 @@ pub(crate) fn timestamp(time: Time) -> Timestamp {
     at.unwrap_or(time::OffsetDateTime::UNIX_EPOCH).into()
 }
 
-pub(crate) fn signed(number: u64) -> i64 {
+pub(crate) fn saturating_i64(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-fn bytes_of(headers: &Headers, etag: Etag) -> usize {
+fn stored_size_bytes(headers: &Headers, etag: Etag) -> usize {
     text_bytes(&Vec::from_iter(headers.record(etag).map(|record| (HEADERS.to_vec(), record))))
 }
 
 /// Extracts the request headers that are to be stored with the object. Fails if a header asks for a
 /// feature that the gateway doesn't have, or if the headers are too large.
-pub(crate) fn of_request(request: &HeaderMap) -> S3Result<Headers> {
+pub(crate) fn headers_to_store(request: &HeaderMap) -> S3Result<Headers> {
     let mut headers = Headers::default();
     for (name, value) in request {
         let name = name.as_str();
@@ -63,7 +63,7 @@ pub(crate) fn of_request(request: &HeaderMap) -> S3Result<Headers> {
         if unsupported.iter().any(|begin| name.starts_with(begin)) {
             return Err(s3_error!(NotImplemented, "the gateway has no {name}: leave it out"));
         }
-        let stored_name = match name.strip_prefix(USER) {
+        let stored_name = match name.strip_prefix(USER_METADATA_PREFIX) {
             Some(user) if user.is_empty() || user.starts_with("ebb-") => continue,
             Some(user) => user.to_owned(),
             None if STORED_HTTP_HEADERS.contains(&name) => format!(":{name}"),
@@ -76,11 +76,12 @@ pub(crate) fn of_request(request: &HeaderMap) -> S3Result<Headers> {
             let codings = value.split(',').filter(|coding| coding.trim() != "aws-chunked");
             value = codings.collect::<Vec<_>>().join(",").trim().to_owned();
         }
-        if !value.is_empty() || name.starts_with(USER) {
+        if !value.is_empty() || name.starts_with(USER_METADATA_PREFIX) {
             headers.0.insert(stored_name, value);
         }
     }
-    if bytes_of(&headers, Etag::default()) + OWN_BYTES > XATTRS_TEXT_BYTES_MAX {
+    if stored_size_bytes(&headers, Etag::default()) + RESERVED_RECORD_BYTES > XATTRS_TEXT_BYTES_MAX
+    {
         return Err(s3_error!(MetadataTooLarge, "headers and metadata may have about 1,300 bytes"));
     }
     Ok(headers)
@@ -107,21 +108,24 @@ pub(crate) fn new_object(
         // The list of parts may fill only half of the space: the rest stays for extended attributes
         // that a mount may set.
         let bytes_max = XATTRS_TEXT_BYTES_MAX / if name == PARTS { 2 } else { 1 };
-        if bytes_of(&more, etag) <= bytes_max {
+        if stored_size_bytes(&more, etag) <= bytes_max {
             headers = more;
         }
     }
     NewObject { etag, headers: headers.record(etag) }
 }
 
-pub(crate) fn sum_of(headers: &Headers) -> Option<ObjectChecksum> {
+pub(crate) fn stored_checksum(headers: &Headers) -> Option<ObjectChecksum> {
     ObjectChecksum::of_record(headers.0.get(CHECKSUM)?)
 }
 
 /// Returns the byte range of part `number` (from 1) of an object, and the part's checksum if that
 /// was stored. The stored headers have the parts' sizes run-length encoded, as
 /// `SIZExCOUNT[xCHECKSUM];…`.
-pub(crate) fn part_of(headers: &Headers, number: u64) -> Option<(Range<u64>, Option<&str>)> {
+pub(crate) fn part_range_and_checksum(
+    headers: &Headers,
+    number: u64,
+) -> Option<(Range<u64>, Option<&str>)> {
     let (mut start, mut before) = (0u64, number.checked_sub(1)?);
     for run in headers.0.get(PARTS)?.split(';') {
         let mut fields = run.splitn(3, 'x');
@@ -138,14 +142,14 @@ pub(crate) fn part_of(headers: &Headers, number: u64) -> Option<(Range<u64>, Opt
 
 /// Converts an object's stored headers into the HTTP headers of a GET or HEAD reply. The default
 /// content type is guessed from `key`.
-pub(crate) fn for_reply(headers: &Headers, key: &str) -> HeaderMap {
+pub(crate) fn to_reply_headers(headers: &Headers, key: &str) -> HeaderMap {
     let mut reply = HeaderMap::new();
     let usual = ebb_bucket::content_type(key).unwrap_or("binary/octet-stream");
     reply.insert(CONTENT_TYPE, HeaderValue::from_static(usual));
     for (name, value) in headers.0.iter().filter(|(name, _)| !name.starts_with("ebb-")) {
         let name = match name.strip_prefix(':') {
             Some(header) if STORED_HTTP_HEADERS.contains(&header) => HeaderName::try_from(header),
-            _ => HeaderName::try_from(format!("{USER}{name}")),
+            _ => HeaderName::try_from(format!("{USER_METADATA_PREFIX}{name}")),
         };
         if let (Ok(name), Ok(value)) = (name, HeaderValue::from_bytes(value.as_bytes())) {
             reply.insert(name, value);
@@ -159,7 +163,7 @@ pub(crate) fn for_reply(headers: &Headers, key: &str) -> HeaderMap {
 #[derive(Default)]
 pub(crate) struct HeaderCache(Mutex<HashMap<(InodeId, Time, Etag), Arc<Headers>>>);
 
-impl Tree {
+impl CallerFileSystem {
     pub(crate) async fn headers(&self, attr: &Attr) -> ebb_client::Result<Arc<Headers>> {
         if !attr.xattrs {
             return Ok(Arc::default());
@@ -168,10 +172,10 @@ impl Tree {
         if let Some(headers) = lock(known).get(&version) {
             return Ok(Arc::clone(headers));
         }
-        let xattrs = self.limited_call(self.fs.xattrs(attr.inode)).await?;
+        let xattrs = self.call_within_user_limit(self.fs.xattrs(attr.inode)).await?;
         let headers = Arc::new(Headers::of(&xattrs, attr.etag));
         let mut known = lock(known);
-        if known.len() >= KNOWN_MAX {
+        if known.len() >= CACHED_FILES_MAX {
             known.clear();
         }
         known.insert(version, Arc::clone(&headers));
@@ -190,7 +194,8 @@ mod tests {
             new_object(Headers::default(), Etag::default(), None, &sizes.map(|n| (n, None)));
         let xattrs = vec![(HEADERS.to_vec(), object.headers.expect("a record"))];
         let headers = Headers::of(&xattrs, object.etag);
-        let found: Vec<_> = (0..8).filter_map(|n| Some(part_of(&headers, n)?.0)).collect();
+        let found: Vec<_> =
+            (0..8).filter_map(|n| Some(part_range_and_checksum(&headers, n)?.0)).collect();
         assert_eq!(found, [0..7, 7..14, 14..21, 21..26, 26..33, 33..34]);
     }
 }

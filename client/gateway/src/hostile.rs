@@ -6,7 +6,7 @@
 
 use crate::access::S3Key;
 use crate::config::GatewayConfig;
-use crate::front::Front;
+use crate::front::HttpFrontend;
 use crate::server::Gateway;
 use aws_sigv4::http_request as sigv4;
 use ebb_dataplane_protocol::auth::ClusterKey;
@@ -27,7 +27,7 @@ static GATEWAY: LazyLock<(Runtime, Answer)> = LazyLock::new(|| {
     let mut gateway = Gateway::new(&config, key(), own, own).expect("a valid configuration");
     gateway.cluster_timeout = Duration::ZERO;
     let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
-    (runtime, Front::new(Arc::new(gateway), config.domain).answer(true))
+    (runtime, HttpFrontend::new(Arc::new(gateway), config.domain).answer(true))
 });
 
 /// The status of the first reply. `None`: the connection was closed without one.

@@ -11,7 +11,7 @@ use ring::signature::{
 use serde_json::Value;
 
 /// Number of seconds by which the clock of a JWT's issuer may be ahead of this machine's clock.
-const SKEW_S: u64 = 60;
+const CLOCK_SKEW_S_MAX: u64 = 60;
 
 enum Key {
     Rsa(RsaPublicKeyComponents<Vec<u8>>),
@@ -21,9 +21,9 @@ enum Key {
 
 /// The public keys that verify the JWTs of one issuer.
 #[derive(Default)]
-pub(crate) struct Keys(Vec<Key>);
+pub(crate) struct IssuerKeys(Vec<Key>);
 
-impl Keys {
+impl IssuerKeys {
     /// Parses a JSON Web Key Set (RFC 7517). Keeps only the RSA and P-256 keys that are meant for
     /// signing.
     pub(crate) fn of_json(text: &[u8]) -> Result<Self, String> {
@@ -49,7 +49,7 @@ impl Keys {
 
 /// A parsed token whose signature is not verified yet.
 pub(crate) struct Jwt<'a> {
-    signed: &'a str,
+    signed_text: &'a str,
     signature: Vec<u8>,
     header: Value,
     claims: Value,
@@ -58,10 +58,10 @@ pub(crate) struct Jwt<'a> {
 impl<'a> Jwt<'a> {
     pub(crate) fn parse(text: &'a str) -> Result<Self, &'static str> {
         let json = |part: &str| serde_json::from_slice(&BASE64.decode(part).ok()?).ok();
-        let parsed = text.rsplit_once('.').and_then(|(signed, signature)| {
+        let parsed = text.rsplit_once('.').and_then(|(signed_text, signature)| {
             let ((header, claims), signature) =
-                (signed.split_once('.')?, BASE64.decode(signature).ok()?);
-            Some(Self { signed, signature, header: json(header)?, claims: json(claims)? })
+                (signed_text.split_once('.')?, BASE64.decode(signature).ok()?);
+            Some(Self { signed_text, signature, header: json(header)?, claims: json(claims)? })
         });
         parsed.ok_or("this is no JSON Web Token")
     }
@@ -75,18 +75,18 @@ impl<'a> Jwt<'a> {
     /// seconds since 1970.
     pub(crate) fn verify(
         &self,
-        keys: &Keys,
+        keys: &IssuerKeys,
         audience: &str,
         now_s: u64,
     ) -> Result<(String, u64), &'static str> {
-        let (signed, signature) = (self.signed.as_bytes(), &self.signature);
+        let (signed_text, signature) = (self.signed_text.as_bytes(), &self.signature);
         let has_signed = |key: &Key| match (self.header["alg"].as_str(), key) {
             (Some("RS256"), Key::Rsa(key)) => {
-                key.verify(&RSA_PKCS1_2048_8192_SHA256, signed, signature).is_ok()
+                key.verify(&RSA_PKCS1_2048_8192_SHA256, signed_text, signature).is_ok()
             }
             (Some("ES256"), Key::P256(point)) => {
                 UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point)
-                    .verify(signed, signature)
+                    .verify(signed_text, signature)
                     .is_ok()
             }
             _ => false,
@@ -101,7 +101,7 @@ impl<'a> Jwt<'a> {
             return Err("it is for another audience");
         }
         let time = |name: &str| self.claims[name].as_f64().map(|seconds| seconds as u64);
-        if time("nbf").is_some_and(|begin| begin > now_s + SKEW_S) {
+        if time("nbf").is_some_and(|begin| begin > now_s + CLOCK_SKEW_S_MAX) {
             return Err("it is not valid yet");
         }
         let end = time("exp").filter(|end| *end > now_s).ok_or("it has ended, or has no end")?;

@@ -7,10 +7,10 @@ use ebb_dataplane_protocol::NAME_BYTES_MAX;
 use ebb_metaplane_protocol::job::RESERVED;
 use s3s::{S3Result, s3_error};
 
-/// The buckets that the gateway shows. The cluster's own bucket (`own`) is the whole tree. Any
-/// other bucket name means the top-level folder of that name.
+/// The buckets that the gateway shows. The cluster's own bucket (`cluster_bucket`) is the whole
+/// tree. Any other bucket name means the top-level folder of that name.
 pub(crate) struct Buckets {
-    pub(crate) own: String,
+    pub(crate) cluster_bucket: String,
     /// The key prefix under which the cluster stores its files in its S3 bucket: empty, or ending
     /// in `/`.
     prefix: String,
@@ -25,7 +25,7 @@ pub(crate) struct Path {
     pub(crate) bucket_depth: usize,
     /// The key ends in `/`, so it names a folder's *marker*: the empty object that S3 tools use for
     /// a directory.
-    pub(crate) is_marker: bool,
+    pub(crate) is_folder_marker: bool,
 }
 
 impl Path {
@@ -35,7 +35,7 @@ impl Path {
     }
 }
 
-pub(crate) fn is_name(name: &str) -> bool {
+pub(crate) fn is_valid_file_name(name: &str) -> bool {
     !matches!(name, "" | "." | "..") && name.len() <= NAME_BYTES_MAX && !name.contains('\0')
 }
 
@@ -44,17 +44,21 @@ impl Buckets {
         let config = ebb_bucket::BucketConfig::from_url(url)?;
         let prefix = config.prefix.trim_matches('/');
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-        Some(Self { own: config.bucket, prefix })
+        Some(Self { cluster_bucket: config.bucket, prefix })
     }
 
     /// Returns the path components of the folder that `bucket` maps to, and the prefix that all
     /// keys in `bucket` must have.
-    pub(crate) fn top(&self, bucket: &str) -> (Vec<String>, &str) {
-        if bucket == self.own { (Vec::new(), &self.prefix) } else { (vec![bucket.into()], "") }
+    pub(crate) fn bucket_path_and_key_prefix(&self, bucket: &str) -> (Vec<String>, &str) {
+        if bucket == self.cluster_bucket {
+            (Vec::new(), &self.prefix)
+        } else {
+            (vec![bucket.into()], "")
+        }
     }
 
     pub(crate) fn path(&self, bucket: &str, key: &str) -> S3Result<Path> {
-        let (mut names, prefix) = self.top(bucket);
+        let (mut names, prefix) = self.bucket_path_and_key_prefix(bucket);
         let Some(below) = key.strip_prefix(prefix) else {
             return Err(s3_error!(AccessDenied, "the cluster has only the keys below {prefix}"));
         };
@@ -63,7 +67,7 @@ impl Buckets {
         if names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
             return Err(s3_error!(KeyTooLongError, "a key may have 255 bytes between two slashes"));
         }
-        if !names.iter().all(|name| is_name(name) && !name.contains('/')) {
+        if !names.iter().all(|name| is_valid_file_name(name) && !name.contains('/')) {
             return Err(s3_error!(
                 InvalidArgument,
                 "a key must be a path: without NUL, and no part of it empty, '.' or '..'"
@@ -72,7 +76,7 @@ impl Buckets {
         if names[0].as_bytes() == RESERVED {
             return Err(s3_error!(AccessDenied, "the keys below .ebb/ are the cluster's own"));
         }
-        Ok(Path { names, bucket_depth, is_marker: below.ends_with('/') })
+        Ok(Path { names, bucket_depth, is_folder_marker: below.ends_with('/') })
     }
 }
 

@@ -11,18 +11,18 @@ use s3s::S3Result;
 use std::collections::VecDeque;
 
 /// Maximum number of directory entries that a listing requests from the metadata leader at once.
-const NAMES_MAX: usize = 1_000;
+const ENTRIES_PER_FETCH_MAX: usize = 1_000;
 /// Maximum folder depth at which a listing keeps a folder's fetched entries in memory while it
 /// lists a subfolder. Deeper folders drop their entries and fetch them again afterwards. This
 /// bounds the memory of a listing.
-const KEEPING_DEPTH: usize = 8;
+const CACHED_FOLDER_DEPTH_MAX: usize = 8;
 /// A byte that never occurs in UTF-8, and sorts after every byte that does. Appended to a prefix,
 /// it sorts after all keys with that prefix.
-const LAST: u8 = 0xff;
+const BYTE_AFTER_ALL_UTF8: u8 = 0xff;
 
 /// A batch of a folder's entries, and the name after which the next batch starts (`None` after the
 /// last batch).
-pub(crate) type Entries = (Vec<(String, Attr)>, Option<Vec<u8>>);
+pub(crate) type EntryBatch = (Vec<(String, Attr)>, Option<Vec<u8>>);
 
 /// The source of directory entries: the cluster, or a model in tests.
 pub(crate) trait Folders {
@@ -34,7 +34,7 @@ pub(crate) trait Folders {
         dir: InodeId,
         after: &[u8],
         limit: usize,
-    ) -> impl Future<Output = S3Result<Entries>> + Send;
+    ) -> impl Future<Output = S3Result<EntryBatch>> + Send;
 
     /// Returns the attributes of the folder `dir` if it has a marker (an empty object `folder/`).
     /// Call this only after `entries` for the same folder, which may discover the marker.
@@ -64,128 +64,141 @@ impl Query<'_> {
     /// the previous page. If `entry` is a common prefix, the value skips all keys with that prefix.
     pub(crate) fn resume_after(&self, entry: &str) -> Vec<u8> {
         let is_group = self.common_prefix_of(entry) == Some(entry);
-        entry.bytes().chain(is_group.then_some(LAST)).collect()
+        entry.bytes().chain(is_group.then_some(BYTE_AFTER_ALL_UTF8)).collect()
     }
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Page {
     pub(crate) objects: Vec<(String, Attr)>,
-    pub(crate) groups: Vec<String>,
+    pub(crate) common_prefixes: Vec<String>,
     /// The page's last key or common prefix, if the listing is truncated. The next page starts
     /// after it.
-    pub(crate) more_after: Option<String>,
+    pub(crate) truncated_after: Option<String>,
 }
 
 /// The state of one folder on the stack of a depth-first listing.
-struct Level {
+struct FolderCursor {
     inode: InodeId,
     key: String,
     /// The last name that was taken from `entries`.
-    taken: Vec<u8>,
+    last_taken_name: Vec<u8>,
     entries: VecDeque<(String, Attr)>,
     /// The name after which the folder's next batch of entries is fetched. `None`: all entries were
     /// fetched.
     next: Option<Vec<u8>>,
     /// Subfolders that were seen but not yet entered, because their keys (`name/…`) sort after
     /// later names. Each name has a trailing slash. The last element sorts first.
-    deferred: Vec<(String, Attr)>,
+    deferred_subfolders: Vec<(String, Attr)>,
 }
 
 /// Returns a byte string that sorts just before `name`: after every name that is smaller than
 /// `name`.
-fn before(name: &[u8]) -> Vec<u8> {
+fn name_just_before(name: &[u8]) -> Vec<u8> {
     match name.split_last() {
         Some((0, rest)) => rest.to_vec(),
-        Some((last, rest)) => [rest, &[last - 1, LAST]].concat(),
+        Some((last_listed_key, rest)) => {
+            [rest, &[last_listed_key - 1, BYTE_AFTER_ALL_UTF8]].concat()
+        }
         None => Vec::new(),
     }
 }
 
-struct Walk<'a, F> {
+struct PageBuilder<'a, F> {
     folders: &'a F,
     query: Query<'a>,
-    levels: Vec<Level>,
+    folder_stack: Vec<FolderCursor>,
     page: Page,
-    last: String,
+    last_listed_key: String,
 }
 
-impl<F: Folders + Sync> Walk<'_, F> {
+impl<F: Folders + Sync> PageBuilder<'_, F> {
     /// Adds a key, or its common prefix, to the page. Returns `false` if the page is full.
-    fn add(&mut self, key: String, attr: Attr) -> bool {
+    fn add_to_page(&mut self, key: String, attr: Attr) -> bool {
         if key.as_bytes() <= self.query.start_after.as_slice()
             || !key.starts_with(self.query.prefix)
         {
             return true;
         }
-        if self.page.objects.len() + self.page.groups.len() >= self.query.max {
-            self.page.more_after = Some(std::mem::take(&mut self.last));
+        if self.page.objects.len() + self.page.common_prefixes.len() >= self.query.max {
+            self.page.truncated_after = Some(std::mem::take(&mut self.last_listed_key));
             return false;
         }
-        self.last = self.query.common_prefix_of(&key).unwrap_or(&key).to_owned();
-        self.query.start_after = self.query.resume_after(&self.last);
+        self.last_listed_key = self.query.common_prefix_of(&key).unwrap_or(&key).to_owned();
+        self.query.start_after = self.query.resume_after(&self.last_listed_key);
         if self.query.common_prefix_of(&key).is_some() {
-            self.page.groups.push(self.last.clone());
-            self.levels.retain(|level| !level.key.starts_with(&self.last));
+            self.page.common_prefixes.push(self.last_listed_key.clone());
+            self.folder_stack.retain(|level| !level.key.starts_with(&self.last_listed_key));
         } else {
             self.page.objects.push((key, attr));
         }
         true
     }
 
-    fn names_wanted(&self) -> usize {
+    fn entries_to_fetch(&self) -> usize {
         // Request two entries more than the page has space for. The first extra entry shows whether
         // this page is the last. The second shows whether a folder must be deferred behind a later
         // name.
-        (self.query.max + 2 - self.page.objects.len() - self.page.groups.len()).min(NAMES_MAX)
+        (self.query.max + 2 - self.page.objects.len() - self.page.common_prefixes.len())
+            .min(ENTRIES_PER_FETCH_MAX)
     }
 
     /// Descends into a folder. Returns `false` if the page is full.
-    async fn enter(&mut self, key: String, dir: Attr, is_bucket: bool) -> S3Result<bool> {
+    async fn enter_folder(&mut self, key: String, dir: Attr, is_bucket: bool) -> S3Result<bool> {
         let Query { prefix, start_after, .. } = &self.query;
         let is_above = key.as_bytes() > start_after.as_slice();
         let within = start_after.strip_prefix(key.as_bytes());
-        let is_passed = !is_above && within.is_none_or(|rest| rest == [LAST]);
+        let is_passed = !is_above && within.is_none_or(|rest| rest == [BYTE_AFTER_ALL_UTF8]);
         if is_passed || !(key.starts_with(prefix) || prefix.starts_with(&key)) {
             return Ok(true);
         }
         if is_above && !is_bucket && self.query.common_prefix_of(&key).is_some() {
-            return Ok(self.add(key, dir));
+            return Ok(self.add_to_page(key, dir));
         }
         let name_prefix = prefix.as_bytes().strip_prefix(key.as_bytes()).unwrap_or_default();
         let from = within.unwrap_or_default().max(name_prefix);
         let first = from.split(|byte| *byte == b'/').next().unwrap_or_default();
-        let mut deferred = Vec::new();
+        let mut deferred_subfolders = Vec::new();
         // Find the folders that an earlier page saw but didn't list yet: a folder `a` if this page
         // starts at `a-b`. Each candidate costs a query, and the client chooses the length of
         // `start_after`, so only candidates up to the maximum length of a name are tried.
         let ends = name_prefix.len().max(1)..first.len().min(NAME_BYTES_MAX + 1);
         for end in ends.filter(|end| first[*end] < b'/') {
             let (found, _) =
-                self.folders.entries(&key, dir.inode, &before(&first[..end]), 1).await?;
+                self.folders.entries(&key, dir.inode, &name_just_before(&first[..end]), 1).await?;
             let is_it = |(name, attr): &(String, Attr)| {
                 name.as_bytes() == &first[..end] && attr.kind == FileKind::Directory
             };
-            deferred.extend(found.into_iter().find(is_it).map(|(name, attr)| (name + "/", attr)));
+            deferred_subfolders
+                .extend(found.into_iter().find(is_it).map(|(name, attr)| (name + "/", attr)));
         }
-        let taken = before(first);
-        let (entries, next) =
-            self.folders.entries(&key, dir.inode, &taken, self.names_wanted()).await?;
+        let last_taken_name = name_just_before(first);
+        let (entries, next) = self
+            .folders
+            .entries(&key, dir.inode, &last_taken_name, self.entries_to_fetch())
+            .await?;
         let shows_marker = !is_bucket && is_above && key.starts_with(prefix);
         let marker = if shows_marker { self.folders.marker(&dir).await? } else { None };
-        let is_deep = self.levels.len() >= KEEPING_DEPTH;
-        if let Some(above) = self.levels.last_mut().filter(|_| is_deep) {
-            (above.entries, above.next) = (VecDeque::new(), Some(above.taken.clone()));
+        let is_deep = self.folder_stack.len() >= CACHED_FOLDER_DEPTH_MAX;
+        if let Some(above) = self.folder_stack.last_mut().filter(|_| is_deep) {
+            (above.entries, above.next) = (VecDeque::new(), Some(above.last_taken_name.clone()));
         }
         let (inode, entries) = (dir.inode, entries.into());
-        self.levels.push(Level { inode, key: key.clone(), taken, entries, next, deferred });
-        Ok(marker.is_none_or(|marker| self.add(key, marker)))
+        self.folder_stack.push(FolderCursor {
+            inode,
+            key: key.clone(),
+            last_taken_name,
+            entries,
+            next,
+            deferred_subfolders,
+        });
+        Ok(marker.is_none_or(|marker| self.add_to_page(key, marker)))
     }
 
     /// Processes the next entry. Returns `false` if the page is full or the listing has ended.
-    async fn step(&mut self) -> S3Result<bool> {
-        let wanted = self.names_wanted();
-        let Some(level) = self.levels.last_mut() else { return Ok(false) };
+    async fn process_next_entry(&mut self) -> S3Result<bool> {
+        let wanted = self.entries_to_fetch();
+        let Some(level) = self.folder_stack.last_mut() else { return Ok(false) };
         if level.entries.is_empty()
             && let Some(after) = level.next.take()
         {
@@ -199,23 +212,24 @@ impl<F: Folders + Sync> Walk<'_, F> {
             (level.entries, level.next) = (VecDeque::new(), None);
         }
         let coming = level.entries.front().map(|(name, _)| name);
-        if let Some((name, dir)) =
-            level.deferred.pop_if(|(deferred, _)| coming.is_none_or(|c| *deferred < *c))
+        if let Some((name, dir)) = level
+            .deferred_subfolders
+            .pop_if(|(deferred_subfolders, _)| coming.is_none_or(|c| *deferred_subfolders < *c))
         {
             let key = format!("{}{name}", level.key);
-            return self.enter(key, dir, false).await;
+            return self.enter_folder(key, dir, false).await;
         }
         let Some((name, attr)) = level.entries.pop_front() else {
-            self.levels.pop();
+            self.folder_stack.pop();
             return Ok(true);
         };
-        level.taken = name.clone().into_bytes();
+        level.last_taken_name = name.clone().into_bytes();
         if attr.kind == FileKind::Directory {
-            level.deferred.push((name + "/", attr));
+            level.deferred_subfolders.push((name + "/", attr));
             return Ok(true);
         }
         let key = format!("{}{name}", level.key);
-        Ok(self.add(key, attr))
+        Ok(self.add_to_page(key, attr))
     }
 }
 
@@ -229,12 +243,12 @@ pub(crate) async fn page(
     is_bucket: bool,
     query: Query<'_>,
 ) -> S3Result<Page> {
-    let (levels, page, last) = Default::default();
-    let mut walk = Walk { folders, query, levels, page, last };
+    let (folder_stack, page, last_listed_key) = Default::default();
+    let mut walk = PageBuilder { folders, query, folder_stack, page, last_listed_key };
     // As in S3, `max-keys=0` returns an empty page that is not marked as truncated.
-    let mut goes_on = walk.query.max > 0 && walk.enter(key, dir, is_bucket).await?;
+    let mut goes_on = walk.query.max > 0 && walk.enter_folder(key, dir, is_bucket).await?;
     while goes_on {
-        goes_on = walk.step().await?;
+        goes_on = walk.process_next_entry().await?;
     }
     Ok(walk.page)
 }

@@ -42,7 +42,7 @@ impl Folders for Model {
         dir: InodeId,
         after: &[u8],
         limit: usize,
-    ) -> S3Result<Entries> {
+    ) -> S3Result<EntryBatch> {
         let mut rest = self.0[&dir.0].iter().filter(|(name, _)| name.as_bytes() > after);
         let page =
             rest.by_ref().take(limit.min(3)).map(|(name, attr)| (name.clone(), attr.clone()));
@@ -126,13 +126,15 @@ async fn pages_joined_are_the_sorted_keys() {
             let page = page(&model, top.to_owned(), root.clone(), true, query(start_after))
                 .await
                 .expect("a page");
-            assert!(page.objects.is_sorted_by_key(|(key, _)| key) && page.groups.is_sorted());
+            assert!(
+                page.objects.is_sorted_by_key(|(key, _)| key) && page.common_prefixes.is_sorted()
+            );
             let keys = page.objects.into_iter().map(|(key, _)| key);
-            let entries: BTreeSet<_> = keys.chain(page.groups).collect();
-            assert!(entries.len() == max || page.more_after.is_none(), "seed {seed}");
+            let entries: BTreeSet<_> = keys.chain(page.common_prefixes).collect();
+            assert!(entries.len() == max || page.truncated_after.is_none(), "seed {seed}");
             found.extend(entries);
             assert!(found.len() <= wanted.len(), "seed {seed}: {found:?}, not {wanted:?}");
-            let Some(last) = page.more_after else { break };
+            let Some(last) = page.truncated_after else { break };
             start_after = query(Vec::new()).resume_after(&last);
         }
         assert_eq!(found, wanted, "seed {seed}: {prefix:?} {delimiter:?} after {start:?}");

@@ -2,12 +2,12 @@
 
 use crate::access::Right;
 use crate::error::{from_client_error, is_not_found};
-use crate::get::VERSION;
-use crate::headers::{etag_of, signed, tag, timestamp};
-use crate::keys::is_name;
-use crate::list::{self, Entries, Folders, Page, Query};
-use crate::read::size_of;
-use crate::tree::Tree;
+use crate::get::NULL_VERSION_ID;
+use crate::headers::{etag_of, saturating_i64, timestamp, to_s3_etag};
+use crate::keys::is_valid_file_name;
+use crate::list::{self, EntryBatch, Folders, Page, Query};
+use crate::read::object_size_bytes;
+use crate::tree::CallerFileSystem;
 use ebb_client::{Attr, FileKind, InodeId};
 use ebb_http::url::url_encode;
 use ebb_metaplane_protocol::job::RESERVED;
@@ -15,12 +15,12 @@ use s3s::dto::*;
 use s3s::{S3Result, s3_error};
 
 /// Maximum number of entries in one page of a listing, as in S3.
-const PAGE_MAX: i32 = 1_000;
+const ENTRIES_PER_PAGE_MAX: i32 = 1_000;
 /// Maximum number of buckets in one page of ListBuckets.
-const BUCKETS_MAX: i32 = 10_000;
+const BUCKETS_PER_PAGE_MAX: i32 = 10_000;
 
 pub(crate) fn page_size(asked: Option<i32>) -> S3Result<usize> {
-    usize::try_from(asked.unwrap_or(PAGE_MAX).min(PAGE_MAX))
+    usize::try_from(asked.unwrap_or(ENTRIES_PER_PAGE_MAX).min(ENTRIES_PER_PAGE_MAX))
         .map_err(|_| s3_error!(InvalidArgument, "the page size is negative"))
 }
 
@@ -37,15 +37,20 @@ impl KeyEncoder {
         text.map(|text| if self.0 { url_encode(text) } else { text.to_owned() })
     }
 
-    pub(crate) fn prefixes(self, groups: &[String]) -> Option<Vec<CommonPrefix>> {
-        Some(groups.iter().map(|group| CommonPrefix { prefix: self.of(Some(group)) }).collect())
+    pub(crate) fn prefixes(self, common_prefixes: &[String]) -> Option<Vec<CommonPrefix>> {
+        Some(
+            common_prefixes
+                .iter()
+                .map(|group| CommonPrefix { prefix: self.of(Some(group)) })
+                .collect(),
+        )
     }
 
     fn objects(self, page: &Page, owner: Option<Owner>) -> impl Iterator<Item = Object> {
         page.objects.iter().map(move |(key, attr)| Object {
             key: self.of(Some(key)),
-            e_tag: Some(tag(etag_of(attr))),
-            size: Some(signed(size_of(attr))),
+            e_tag: Some(to_s3_etag(etag_of(attr))),
+            size: Some(saturating_i64(object_size_bytes(attr))),
             last_modified: Some(timestamp(attr.mtime)),
             storage_class: Some(ObjectStorageClass::from_static(ObjectStorageClass::STANDARD)),
             owner: owner.clone(),
@@ -67,7 +72,7 @@ macro_rules! query {
 }
 
 /// The folders of a bucket, as a caller sees them.
-struct VisibleFolders<'a>(&'a Tree, &'a str);
+struct VisibleFolders<'a>(&'a CallerFileSystem, &'a str);
 
 impl Folders for VisibleFolders<'_> {
     async fn entries(
@@ -76,8 +81,8 @@ impl Folders for VisibleFolders<'_> {
         dir: InodeId,
         after: &[u8],
         limit: usize,
-    ) -> S3Result<Entries> {
-        let (mut names, top) = self.0.gateway.buckets.top(self.1);
+    ) -> S3Result<EntryBatch> {
+        let (mut names, top) = self.0.gateway.buckets.bucket_path_and_key_prefix(self.1);
         let below = key.strip_prefix(top).unwrap_or_default();
         names.extend(below.split_terminator('/').map(str::to_owned));
         self.0.entries(&names, dir, after, limit).await
@@ -100,7 +105,7 @@ impl Folders for VisibleFolders<'_> {
     }
 }
 
-impl Tree {
+impl CallerFileSystem {
     pub(crate) fn owner(&self) -> Owner {
         Owner {
             display_name: Some(self.caller.name.to_string()),
@@ -117,8 +122,8 @@ impl Tree {
         dir: InodeId,
         after: &[u8],
         limit: usize,
-    ) -> S3Result<Entries> {
-        if let Some(allowed) = self.caller.names_towards_volumes(names) {
+    ) -> S3Result<EntryBatch> {
+        if let Some(allowed) = self.caller.entries_leading_to_volumes(names) {
             let mut rest = allowed.into_iter().filter(|name| name.as_bytes() > after);
             let (mut entries, mut last) = (Vec::new(), None);
             for name in rest.by_ref().take(limit) {
@@ -129,7 +134,7 @@ impl Tree {
             return Ok((entries, rest.next().and(last)));
         }
         let (entries, end) =
-            match self.limited_call(self.fs.read_names(dir, after, limit as u32)).await {
+            match self.call_within_user_limit(self.fs.read_names(dir, after, limit as u32)).await {
                 Err(e) if is_not_found(&e) => Default::default(),
                 page => page.map_err(from_client_error)?,
             };
@@ -142,36 +147,40 @@ impl Tree {
 
     /// Resolves the folder at the path `names` for a listing; `None` if it doesn't exist. Fails
     /// unless the folder is in one of the caller's volumes, or above such a volume.
-    async fn listed(&self, names: &[String], bucket_depth: usize) -> S3Result<Option<Attr>> {
+    async fn resolve_folder_to_list(
+        &self,
+        names: &[String],
+        bucket_depth: usize,
+    ) -> S3Result<Option<Attr>> {
         if self
             .caller
-            .names_towards_volumes(names)
+            .entries_leading_to_volumes(names)
             .is_none_or(|allowed| allowed.is_empty() && !names.is_empty())
         {
-            let folders = self.folders(names, bucket_depth, Right::Read).await?;
-            return Ok((folders.above.len() == names.len()).then_some(folders.dir));
+            let folders = self.resolve_folders(names, bucket_depth, Right::Read).await?;
+            return Ok((folders.ancestor_inodes.len() == names.len()).then_some(folders.dir));
         }
         self.fs.resolve(names.join("/").as_bytes()).await.map(Some).map_err(from_client_error)
     }
 
     pub(crate) async fn check_bucket(&self, bucket: &str) -> S3Result<()> {
-        let (names, _) = self.gateway.buckets.top(bucket);
-        self.listed(&names, names.len()).await.map(drop)
+        let (names, _) = self.gateway.buckets.bucket_path_and_key_prefix(bucket);
+        self.resolve_folder_to_list(&names, names.len()).await.map(drop)
     }
 
     async fn page(&self, bucket: &str, query: Query<'_>) -> S3Result<Page> {
         let _permit = self.caller.listing_permit().await;
-        let (mut names, top) = self.gateway.buckets.top(bucket);
+        let (mut names, top) = self.gateway.buckets.bucket_path_and_key_prefix(bucket);
         let bucket_depth = names.len();
         let below = query.prefix.strip_prefix(top).unwrap_or_default();
         let dirs = &below[..below.rfind('/').map_or(0, |slash| slash + 1)];
         names.extend(dirs.split_terminator('/').map(str::to_owned));
-        if !names.iter().all(|name| is_name(name))
+        if !names.iter().all(|name| is_valid_file_name(name))
             || names.first().is_some_and(|first| first.as_bytes() == RESERVED)
         {
             return self.check_bucket(bucket).await.map(|()| Page::default());
         }
-        let Some(dir) = self.listed(&names, bucket_depth).await? else {
+        let Some(dir) = self.resolve_folder_to_list(&names, bucket_depth).await? else {
             return Ok(Page::default());
         };
         list::page(
@@ -201,11 +210,11 @@ impl Tree {
         let page = self.page(&input.bucket, query).await?;
         let owner = (input.fetch_owner == Some(true)).then(|| self.owner());
         Ok(ListObjectsV2Output {
-            key_count: Some((page.objects.len() + page.groups.len()) as i32),
+            key_count: Some((page.objects.len() + page.common_prefixes.len()) as i32),
             contents: Some(encoder.objects(&page, owner).collect()),
-            common_prefixes: encoder.prefixes(&page.groups),
-            is_truncated: Some(page.more_after.is_some()),
-            next_continuation_token: page.more_after.map(hex::encode),
+            common_prefixes: encoder.prefixes(&page.common_prefixes),
+            is_truncated: Some(page.truncated_after.is_some()),
+            next_continuation_token: page.truncated_after.map(hex::encode),
             max_keys: Some(max),
             prefix: encoder.of(input.prefix.as_deref().or(Some(""))),
             delimiter: encoder.of(input.delimiter.as_deref().filter(|d| !d.is_empty())),
@@ -224,9 +233,9 @@ impl Tree {
         let page = self.page(&input.bucket, query).await?;
         Ok(ListObjectsOutput {
             contents: Some(encoder.objects(&page, Some(self.owner())).collect()),
-            common_prefixes: encoder.prefixes(&page.groups),
-            is_truncated: Some(page.more_after.is_some()),
-            next_marker: encoder.of(page.more_after.as_deref()),
+            common_prefixes: encoder.prefixes(&page.common_prefixes),
+            is_truncated: Some(page.truncated_after.is_some()),
+            next_marker: encoder.of(page.truncated_after.as_deref()),
             max_keys: Some(max),
             prefix: encoder.of(input.prefix.as_deref().or(Some(""))),
             delimiter: encoder.of(input.delimiter.as_deref().filter(|d| !d.is_empty())),
@@ -249,7 +258,7 @@ impl Tree {
         let page = self.page(&input.bucket, query).await?;
         let versions = encoder.objects(&page, Some(self.owner())).map(|object| {
             let Object { key, e_tag, size, last_modified, owner, .. } = object;
-            let (is_latest, version_id) = (Some(true), Some(VERSION.into()));
+            let (is_latest, version_id) = (Some(true), Some(NULL_VERSION_ID.into()));
             ObjectVersion {
                 key,
                 e_tag,
@@ -263,10 +272,10 @@ impl Tree {
         });
         Ok(ListObjectVersionsOutput {
             versions: Some(versions.collect()),
-            common_prefixes: encoder.prefixes(&page.groups),
-            is_truncated: Some(page.more_after.is_some()),
-            next_key_marker: encoder.of(page.more_after.as_deref()),
-            next_version_id_marker: page.more_after.map(|_| VERSION.into()),
+            common_prefixes: encoder.prefixes(&page.common_prefixes),
+            is_truncated: Some(page.truncated_after.is_some()),
+            next_key_marker: encoder.of(page.truncated_after.as_deref()),
+            next_version_id_marker: page.truncated_after.map(|_| NULL_VERSION_ID.into()),
             max_keys: Some(max),
             prefix: encoder.of(input.prefix.as_deref().or(Some(""))),
             delimiter: encoder.of(input.delimiter.as_deref().filter(|d| !d.is_empty())),
@@ -284,17 +293,19 @@ impl Tree {
         &self,
         input: ListBucketsInput,
     ) -> S3Result<ListBucketsOutput> {
-        let max = input.max_buckets.unwrap_or(BUCKETS_MAX).clamp(1, BUCKETS_MAX) as usize;
+        let max = input.max_buckets.unwrap_or(BUCKETS_PER_PAGE_MAX).clamp(1, BUCKETS_PER_PAGE_MAX)
+            as usize;
         let after = input.continuation_token.unwrap_or_default();
         let (own, prefix) =
-            (&self.gateway.buckets.own, input.prefix.as_deref().unwrap_or_default());
+            (&self.gateway.buckets.cluster_bucket, input.prefix.as_deref().unwrap_or_default());
         let is_asked = |name: &String| *name > after && name.starts_with(prefix);
         let root = self.fs.getattr(InodeId::ROOT).await.map_err(from_client_error)?;
         let mut found = Vec::from_iter(is_asked(own).then(|| (own.clone(), root)));
         let mut next = Some(after.clone().into_bytes());
         while let Some(from) = next.take().filter(|_| found.len() <= max + 1) {
             let entries;
-            (entries, next) = self.entries(&[], InodeId::ROOT, &from, PAGE_MAX as usize).await?;
+            (entries, next) =
+                self.entries(&[], InodeId::ROOT, &from, ENTRIES_PER_PAGE_MAX as usize).await?;
             found.extend(entries.into_iter().filter(|(name, attr)| {
                 let is_bucket =
                     attr.kind == FileKind::Directory && s3s::path::check_bucket_name(name);

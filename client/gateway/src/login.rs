@@ -12,15 +12,15 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
 const REPLY_BYTES_MAX: usize = 64 << 10;
 
-type Failure = Box<dyn std::error::Error + Send + Sync>;
+type BoxedError = Box<dyn std::error::Error + Send + Sync>;
 
 async fn post(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: hyper::Request<Full<Bytes>>,
-) -> Result<Bytes, Failure> {
+) -> Result<Bytes, BoxedError> {
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     tokio::spawn(connection);
@@ -28,7 +28,7 @@ async fn post(
     Ok(Limited::new(body, REPLY_BYTES_MAX).collect().await?.to_bytes())
 }
 
-async fn ask(url: &str, jwt: &str) -> Result<Bytes, Failure> {
+async fn post_assume_role_request(url: &str, jwt: &str) -> Result<Bytes, BoxedError> {
     let uri: Uri = url.parse()?;
     let (Some(scheme @ ("http" | "https")), Some(authority)) = (uri.scheme_str(), uri.authority())
     else {
@@ -60,7 +60,9 @@ async fn ask(url: &str, jwt: &str) -> Result<Bytes, Failure> {
 
 /// Exchanges a JWT for a token, at the gateway with this URL. The error is a message for the user.
 pub async fn log_in(url: &str, jwt: &str) -> Result<Token, String> {
-    let reply = tokio::time::timeout(TIMEOUT, ask(url, jwt)).await.map_err(|_| "no reply")?;
+    let reply = tokio::time::timeout(LOGIN_TIMEOUT, post_assume_role_request(url, jwt))
+        .await
+        .map_err(|_| "no reply")?;
     let reply = String::from_utf8_lossy(&reply.map_err(|e| e.to_string())?).into_owned();
     let field = |name: &str| Some(reply.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
     let bytes = |name: &str| hex::decode(field(name)?).ok()?.try_into().ok();

@@ -3,14 +3,14 @@
 
 use crate::access::Right;
 use crate::error::from_client_error;
-use crate::headers::{self, signed, tag, timestamp};
+use crate::headers::{self, saturating_i64, timestamp, to_s3_etag};
 use crate::listings::{KeyEncoder, page_size};
-use crate::put::Conditions;
-use crate::receive::{Received, Source, source_conditions};
-use crate::sums::{Algorithm, with_sum};
-use crate::tree::{OpenFile, Tree};
-use crate::upload_lists::{AllUploads, Listed, PageRequest};
-use crate::uploads::{Part, Target, Upload, no_such_upload};
+use crate::put::WritePreconditions;
+use crate::receive::{IncomingContent, VerifiedContent, source_conditions};
+use crate::sums::{ChecksumAlgorithm, with_checksum};
+use crate::tree::{CallerFileSystem, OpenFile};
+use crate::upload_lists::{ListedUpload, MergedUploadCursor, UploadPageRequest};
+use crate::uploads::{Part, Upload, UploadTarget, no_such_upload};
 use crate::{lock, peers};
 use ebb_bucket::{PART_BYTES_MIN, PART_NUMBER_MAX};
 use ebb_metaplane_protocol::object::Etag;
@@ -24,13 +24,13 @@ use std::time::{Duration, SystemTime};
 /// second.
 const FIRST_PART_TIMEOUT: Duration = Duration::from_millis(250);
 
-pub(crate) fn part_tag(part: &Received) -> ETag {
-    tag(Etag { hash: part.md5, parts: 0 })
+pub(crate) fn part_etag(part: &VerifiedContent) -> ETag {
+    to_s3_etag(Etag { hash: part.md5, parts: 0 })
 }
 
 /// Parses the range `bytes=FIRST-LAST` of an UploadPartCopy whose source has `size` bytes. No range
 /// means the whole source.
-fn copied_range(text: Option<&str>, size: u64) -> S3Result<std::ops::Range<u64>> {
+fn parse_copy_source_range(text: Option<&str>, size: u64) -> S3Result<std::ops::Range<u64>> {
     match text.map(Range::parse) {
         None => Ok(0..size),
         Some(Ok(Range::Int { first, last: Some(last) })) if last < size => Ok(first..last + 1),
@@ -45,16 +45,16 @@ impl Upload {
     /// Runs `write`, a write to one of the upload's files, unless the upload is being completed or
     /// aborted. A failure marks the whole upload as broken, because the client library reports a
     /// failed write to only one caller, who may be writing another part.
-    async fn while_open(
+    async fn write_if_upload_is_open(
         &self,
         write: impl Future<Output = ebb_client::Result<()>>,
     ) -> S3Result<()> {
         let is_open = self.is_open.read().await;
-        if !*is_open || lock(&self.state).is_broken {
+        if !*is_open || lock(&self.state).has_failed_write {
             return Err(no_such_upload());
         }
         write.await.map_err(|e| {
-            lock(&self.state).is_broken = true;
+            lock(&self.state).has_failed_write = true;
             from_client_error(e)
         })
     }
@@ -62,7 +62,7 @@ impl Upload {
     /// Returns the stride: the distance in bytes between the offsets of consecutive parts, normally
     /// the length of part 1. If part 1 is late, the `length` of this part is used, unless this part
     /// is so small that it may be the last.
-    async fn stride_for(&self, number: u16, length: u64) -> Option<u64> {
+    async fn part_stride_bytes(&self, number: u16, length: u64) -> Option<u64> {
         if number > 1 {
             let mut stride = self.stride.subscribe();
             let _ =
@@ -75,53 +75,59 @@ impl Upload {
     }
 }
 
-impl Tree {
-    pub(crate) fn target(&self, bucket: &str, key: &str) -> Target {
-        Target { user: self.caller.name.clone(), bucket: bucket.into(), key: key.into() }
+impl CallerFileSystem {
+    pub(crate) fn upload_target(&self, bucket: &str, key: &str) -> UploadTarget {
+        UploadTarget { user: self.caller.name.clone(), bucket: bucket.into(), key: key.into() }
     }
 
     /// Finds the caller's multipart upload with this id. Fails if the caller no longer has the
     /// right to write the upload's object.
-    pub(crate) async fn upload(&self, id: &str, bucket: &str, key: &str) -> S3Result<Arc<Upload>> {
+    pub(crate) async fn find_upload(
+        &self,
+        id: &str,
+        bucket: &str,
+        key: &str,
+    ) -> S3Result<Arc<Upload>> {
         let path = self.path(bucket, key)?;
-        self.folders(path.split().0, path.bucket_depth, Right::Write).await?;
-        self.gateway.uploads.get(id, &self.target(bucket, key))
+        self.resolve_folders(path.split().0, path.bucket_depth, Right::Write).await?;
+        self.gateway.uploads.get(id, &self.upload_target(bucket, key))
     }
 
     pub(crate) async fn create_upload(
         &self,
         request: S3Request<CreateMultipartUploadInput>,
     ) -> S3Result<CreateMultipartUploadOutput> {
-        let (headers, input) = (headers::of_request(&request.headers)?, request.input);
+        let (headers, input) = (headers::headers_to_store(&request.headers)?, request.input);
         let path = self.path(&input.bucket, &input.key)?;
-        if path.is_marker {
+        if path.is_folder_marker {
             return Err(s3_error!(InvalidRequest, "a key that ends in / can have no bytes"));
         }
-        let algorithm = input.checksum_algorithm.as_ref().map(|a| Algorithm::of_name(a.as_str()));
+        let algorithm =
+            input.checksum_algorithm.as_ref().map(|a| ChecksumAlgorithm::of_name(a.as_str()));
         let algorithm = algorithm.transpose()?;
         let is_full_object = match &input.checksum_type {
             Some(kind) => kind.as_str() == ChecksumType::FULL_OBJECT,
-            None => algorithm == Some(Algorithm::Crc64Nvme),
+            None => algorithm == Some(ChecksumAlgorithm::Crc64Nvme),
         };
-        if is_full_object && algorithm.and_then(Algorithm::crc).is_none() {
+        if is_full_object && algorithm.and_then(ChecksumAlgorithm::crc).is_none() {
             return Err(s3_error!(InvalidRequest, "FULL_OBJECT needs a CRC"));
         }
         let upload = Upload {
-            target: self.target(&input.bucket, &input.key),
+            target: self.upload_target(&input.bucket, &input.key),
             caller: self.caller.clone(),
-            file: self.begin(&path, &Conditions::default()).await?,
+            file: self.create_object_tmpfile(&path, &WritePreconditions::default()).await?,
             path,
             headers,
             algorithm: algorithm.map(|algorithm| (algorithm, is_full_object)),
             begun: SystemTime::now(),
-            overflow: Default::default(),
+            overflow_file: Default::default(),
             stride: Default::default(),
             is_open: true.into(),
             state: Default::default(),
             assembled_file: Default::default(),
         };
         let id =
-            peers::upload_id(&self.gateway.key, self.gateway.uploads.owner, &self.caller.name)?;
+            peers::new_upload_id(&self.gateway.key, self.gateway.uploads.owner, &self.caller.name)?;
         self.gateway.uploads.add(id.clone(), upload)?;
         let kind = if is_full_object { ChecksumType::FULL_OBJECT } else { ChecksumType::COMPOSITE };
         Ok(CreateMultipartUploadOutput {
@@ -140,8 +146,8 @@ impl Tree {
         id: &str,
         upload: &Upload,
         number: i32,
-        mut source: Source,
-    ) -> S3Result<Received> {
+        mut source: IncomingContent,
+    ) -> S3Result<VerifiedContent> {
         let number = u16::try_from(number).ok();
         let number = number.filter(|number| (1..=PART_NUMBER_MAX).contains(&u32::from(*number)));
         let number = number.ok_or_else(|| s3_error!(InvalidArgument, "parts are 1 to 10,000"))?;
@@ -152,23 +158,29 @@ impl Tree {
             return Err(s3_error!(InvalidRequest, "the upload's checksum is {}", algorithm.name()));
         }
         self.gateway.uploads.count_part(id)?;
-        let stride = upload.stride_for(number, length).await;
-        let place = lock(&upload.state).allocator.place(number, length, stride);
-        let file: &OpenFile = match place.is_overflow {
+        let stride = upload.part_stride_bytes(number, length).await;
+        let place = lock(&upload.state).allocator.allocate_location(number, length, stride);
+        let file: &OpenFile = match place.is_in_overflow_file {
             true => {
-                let any = Conditions::default();
-                upload.overflow.get_or_try_init(|| self.begin(&upload.path, &any)).await?
+                let any = WritePreconditions::default();
+                upload
+                    .overflow_file
+                    .get_or_try_init(|| self.create_object_tmpfile(&upload.path, &any))
+                    .await?
             }
             false => &upload.file,
         };
         while let Some((at, piece)) = source.next().await? {
-            // Check the rights outside of `while_open`, where any failure would mark the upload as
-            // broken. After a token expires, the user may continue the upload with a new token.
+            // Check the rights outside of `write_if_upload_is_open`, where any failure would mark
+            // the upload as broken. After a token expires, the user may continue the upload with a
+            // new token.
             self.recheck_rights().await.map_err(from_client_error)?;
-            upload.while_open(self.fs.write(file.handle, place.at + at, &piece)).await?;
+            upload
+                .write_if_upload_is_open(self.fs.write(file.handle, place.at + at, &piece))
+                .await?;
         }
         let received = source.finish()?;
-        self.upload(id, &upload.target.bucket, &upload.target.key).await?;
+        self.find_upload(id, &upload.target.bucket, &upload.target.key).await?;
         let durable = async {
             // `fsync` also commits the file's size, so that the part counts in its volume's quota.
             self.fs.fsync(file.handle).await?;
@@ -176,7 +188,7 @@ impl Tree {
             lock(&upload.state).parts.insert(number, part);
             Ok(())
         };
-        upload.while_open(durable).await.map(|()| received)
+        upload.write_if_upload_is_open(durable).await.map(|()| received)
     }
 
     pub(crate) async fn put_part(
@@ -184,11 +196,11 @@ impl Tree {
         mut request: S3Request<UploadPartInput>,
     ) -> S3Result<UploadPartOutput> {
         let body = request.input.body.take();
-        let (source, input) = (Source::of_body(&request, body)?, request.input);
-        let upload = self.upload(&input.upload_id, &input.bucket, &input.key).await?;
+        let (source, input) = (IncomingContent::of_body(&request, body)?, request.input);
+        let upload = self.find_upload(&input.upload_id, &input.bucket, &input.key).await?;
         let part = self.write_part(&input.upload_id, &upload, input.part_number, source).await?;
-        let output = UploadPartOutput { e_tag: Some(part_tag(&part)), ..Default::default() };
-        Ok(with_sum!(output, part.sum))
+        let output = UploadPartOutput { e_tag: Some(part_etag(&part)), ..Default::default() };
+        Ok(with_checksum!(output, part.sum))
     }
 
     pub(crate) async fn copy_part(
@@ -196,23 +208,26 @@ impl Tree {
         request: S3Request<UploadPartCopyInput>,
     ) -> S3Result<UploadPartCopyOutput> {
         let input = &request.input;
-        let upload = self.upload(&input.upload_id, &input.bucket, &input.key).await?;
+        let upload = self.find_upload(&input.upload_id, &input.bucket, &input.key).await?;
         let (_, object) =
             self.open_copy_source(&request.headers, source_conditions!(input)).await?;
-        let range = copied_range(input.copy_source_range.as_deref(), object.size)?;
-        let source = Source::of_copy(self.pieces(&object, range.clone()), range.end - range.start)?;
+        let range = parse_copy_source_range(input.copy_source_range.as_deref(), object.size)?;
+        let source = IncomingContent::of_copy(
+            self.stream_object_range(&object, range.clone()),
+            range.end - range.start,
+        )?;
         let part = self.write_part(&input.upload_id, &upload, input.part_number, source).await?;
         let result = CopyPartResult {
-            e_tag: Some(part_tag(&part)),
+            e_tag: Some(part_etag(&part)),
             last_modified: Some(timestamp(object.attr.mtime)),
             ..Default::default()
         };
-        let copy_part_result = Some(with_sum!(result, part.sum));
+        let copy_part_result = Some(with_checksum!(result, part.sum));
         Ok(UploadPartCopyOutput { copy_part_result, ..Default::default() })
     }
 
-    pub(crate) async fn abort(&self, input: AbortMultipartUploadInput) -> S3Result<()> {
-        let upload = self.upload(&input.upload_id, &input.bucket, &input.key).await?;
+    pub(crate) async fn abort_upload(&self, input: AbortMultipartUploadInput) -> S3Result<()> {
+        let upload = self.find_upload(&input.upload_id, &input.bucket, &input.key).await?;
         // Taking this lock waits for a CompleteMultipartUpload of the same upload that is still
         // running.
         let _guard = upload.assembled_file.lock().await;
@@ -223,19 +238,22 @@ impl Tree {
     }
 
     pub(crate) async fn list_parts(&self, input: ListPartsInput) -> S3Result<ListPartsOutput> {
-        let upload = self.upload(&input.upload_id, &input.bucket, &input.key).await?;
+        let upload = self.find_upload(&input.upload_id, &input.bucket, &input.key).await?;
         let (max, after) = (page_size(input.max_parts)?, input.part_number_marker.unwrap_or(0));
         let state = lock(&upload.state);
         let mut rest = state.parts.iter().filter(|(number, _)| i32::from(**number) > after);
         let parts = rest.by_ref().take(max).map(|(number, part)| {
             let listed = dto::Part {
                 part_number: Some((*number).into()),
-                e_tag: Some(part_tag(&part.received)),
-                size: Some(signed(part.received.size)),
+                e_tag: Some(part_etag(&part.received)),
+                size: Some(saturating_i64(part.received.size)),
                 last_modified: Some(part.time.into()),
                 ..Default::default()
             };
-            with_sum!(listed, part.received.sum.as_ref().filter(|_| upload.algorithm.is_some()))
+            with_checksum!(
+                listed,
+                part.received.sum.as_ref().filter(|_| upload.algorithm.is_some())
+            )
         });
         let parts: Vec<_> = parts.collect();
         Ok(ListPartsOutput {
@@ -270,15 +288,15 @@ impl Tree {
         let marker = input.key_marker.as_deref().unwrap_or_default();
         let (mut uploads, mut groups, mut last) = (Vec::new(), Vec::new(), None);
         let mut is_truncated = false;
-        let request = PageRequest {
+        let request = UploadPageRequest {
             user: self.caller.name.to_string(),
             bucket: input.bucket.clone(),
             prefix: query.prefix.to_owned(),
             after_key: marker.to_owned(),
             after_id: input.upload_id_marker.clone().unwrap_or_default(),
         };
-        let mut all = AllUploads::new(&self.gateway, request).await?;
-        while let Some(Listed { key, id, begun }) = all.next().await? {
+        let mut all = MergedUploadCursor::new(&self.gateway, request).await?;
+        while let Some(ListedUpload { key, id, begun }) = all.next().await? {
             let group = query.common_prefix_of(&key).map(str::to_owned);
             let is_later = input.upload_id_marker.as_ref().is_some_and(|after| id > *after);
             let is_new = match &group {
@@ -287,7 +305,7 @@ impl Tree {
             };
             let is_allowed = async {
                 let path = self.path(&input.bucket, &key)?;
-                self.folders(path.split().0, path.bucket_depth, Right::Read).await
+                self.resolve_folders(path.split().0, path.bucket_depth, Right::Read).await
             };
             if !is_new || is_allowed.await.is_err() {
                 continue;

@@ -25,57 +25,64 @@ use tokio::net::TcpStream;
 
 /// Timeout for connecting to another gateway.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const PURPOSE: &[u8] = b"ebb-gateway-upload";
+const UPLOAD_ID_MAC_CONTEXT: &[u8] = b"ebb-gateway-upload";
 /// The fixed parts of the label of a gateway's session. The first is followed by the gateway's
 /// address for clients, the second by its address for other gateways.
-const LABEL_START: &str = "gateway at ";
-const LABEL_PEERS: &str = ", for gateways at ";
+const SESSION_LABEL_PREFIX: &str = "gateway at ";
+const SESSION_LABEL_PEER_SEPARATOR: &str = ", for gateways at ";
 
 /// Returns the label of a gateway's session with the cluster. Other gateways find this gateway's
 /// address by reading the label.
-pub(crate) fn label(for_clients: SocketAddr, for_peers: SocketAddr) -> String {
-    format!("{LABEL_START}{for_clients}{LABEL_PEERS}{for_peers}")
+pub(crate) fn gateway_session_label(for_clients: SocketAddr, for_peers: SocketAddr) -> String {
+    format!("{SESSION_LABEL_PREFIX}{for_clients}{SESSION_LABEL_PEER_SEPARATOR}{for_peers}")
 }
 
 /// Returns the addresses of all other gateways that have a session with the cluster. Only those can
 /// have multipart uploads, because an upload's files are removed when its gateway's session ends.
-pub(crate) async fn others(gateway: &Gateway) -> S3Result<BTreeSet<SocketAddr>> {
-    let (cluster, call) = (gateway.fs().await?.cluster(), AdminCall::Labels(LABEL_START.into()));
+pub(crate) async fn other_gateway_addresses(gateway: &Gateway) -> S3Result<BTreeSet<SocketAddr>> {
+    let (cluster, call) =
+        (gateway.fs().await?.cluster(), AdminCall::Labels(SESSION_LABEL_PREFIX.into()));
     let reply =
         Box::pin(cluster.admin(call, gateway.cluster_timeout)).await.map_err(from_client_error)?;
     let AdminReply::Labels(labels) = reply else {
         return Err(s3_error!(InternalError, "the leader has not named the gateways"));
     };
-    let all = labels.iter().filter_map(|label| label.split_once(LABEL_PEERS)?.1.parse().ok());
+    let all = labels
+        .iter()
+        .filter_map(|label| label.split_once(SESSION_LABEL_PEER_SEPARATOR)?.1.parse().ok());
     Ok(all.filter(|address| *address != gateway.uploads.owner).collect())
 }
 
 /// Creates the id for a new multipart upload of `user` at the gateway `owner`. The id begins with a
 /// letter, so that no command-line tool mistakes it for an option.
-pub(crate) fn upload_id(key: &ClusterKey, owner: SocketAddr, user: &str) -> S3Result<String> {
+pub(crate) fn new_upload_id(key: &ClusterKey, owner: SocketAddr, user: &str) -> S3Result<String> {
     let mut random = [0; 12];
     getrandom::fill(&mut random).map_err(|e| s3_error!(InternalError, "no random bytes: {e}"))?;
     let signed = [b"1", &random[..], format!("{owner} {user}").as_bytes()].concat();
-    Ok(BASE64.encode([&signed[..], &key.sign(&[PURPOSE, &signed])].concat()))
+    Ok(BASE64.encode([&signed[..], &key.sign(&[UPLOAD_ID_MAC_CONTEXT, &signed])].concat()))
 }
 
-fn owner_of(key: &ClusterKey, id: &str) -> Option<(SocketAddr, Arc<str>)> {
+fn verify_and_decode_upload_id(key: &ClusterKey, id: &str) -> Option<(SocketAddr, Arc<str>)> {
     let bytes = BASE64.decode(id).ok()?;
     let (signed, mac) = bytes.split_last_chunk()?;
-    key.verify(&[PURPOSE, signed], mac).then_some(())?;
+    key.verify(&[UPLOAD_ID_MAC_CONTEXT, signed], mac).then_some(())?;
     let (owner, user) = str::from_utf8(signed.get(13..)?).ok()?.split_once(' ')?;
     Some((owner.parse().ok()?, user.into()))
 }
 
 /// Returns the address of the gateway that owns the request's multipart upload, and the upload's
 /// user. Returns `None` unless the request has a valid upload id of another gateway.
-pub(crate) fn owner(gateway: &Gateway, uri: &hyper::Uri) -> Option<(SocketAddr, Arc<str>)> {
+pub(crate) fn remote_upload_owner(
+    gateway: &Gateway,
+    uri: &hyper::Uri,
+) -> Option<(SocketAddr, Arc<str>)> {
     let mut query = form_urlencoded::parse(uri.query()?.as_bytes());
     let (_, id) = query.find(|(name, _)| name == "uploadId")?;
-    owner_of(&gateway.key, &id).filter(|(owner, _)| *owner != gateway.uploads.owner)
+    verify_and_decode_upload_id(&gateway.key, &id)
+        .filter(|(owner, _)| *owner != gateway.uploads.owner)
 }
 
-pub(crate) async fn forward(
+pub(crate) async fn forward_to_upload_owner(
     key: &ClusterKey,
     owner: SocketAddr,
     mut request: hyper::Request<Incoming>,
@@ -128,15 +135,19 @@ mod tests {
     #[test]
     fn only_an_id_of_this_cluster_names_a_gateway() {
         let (key, owner) = (ClusterKey::new([1; 32]), "[::1]:9000".parse().expect("an address"));
-        let id = upload_id(&key, owner, "ada").expect("an id");
-        assert_eq!(owner_of(&key, &id), Some((owner, "ada".into())));
-        assert_eq!(owner_of(&ClusterKey::new([2; 32]), &id), None);
+        let id = new_upload_id(&key, owner, "ada").expect("an id");
+        assert_eq!(verify_and_decode_upload_id(&key, &id), Some((owner, "ada".into())));
+        assert_eq!(verify_and_decode_upload_id(&ClusterKey::new([2; 32]), &id), None);
         let bytes = BASE64.decode(&id).expect("base64");
         for at in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[at] ^= 1;
-            assert_eq!(owner_of(&key, &BASE64.encode(changed)), None, "{at}");
-            assert_eq!(owner_of(&key, &BASE64.encode(&bytes[..at])), None, "{at}");
+            assert_eq!(verify_and_decode_upload_id(&key, &BASE64.encode(changed)), None, "{at}");
+            assert_eq!(
+                verify_and_decode_upload_id(&key, &BASE64.encode(&bytes[..at])),
+                None,
+                "{at}"
+            );
         }
     }
 }

@@ -3,12 +3,18 @@
 //! a partial object, and a failed request changes nothing.
 
 use crate::access::Right;
-use crate::error::{contended, from_client_error, is_not_found, key_conflict};
-use crate::headers::{self, etag_of, new_object, signed, sum_of, tag, timestamp};
+use crate::error::{
+    file_folder_conflict_error, from_client_error, is_not_found, too_many_conflicts_error,
+};
+use crate::headers::{
+    self, etag_of, new_object, saturating_i64, stored_checksum, timestamp, to_s3_etag,
+};
 use crate::keys::Path;
-use crate::receive::{Source, source_conditions};
-use crate::sums::{Algorithm, ObjectChecksum, with_sum};
-use crate::tree::{ATTEMPTS, OpenFile, Tree, owner_in, pause};
+use crate::receive::{IncomingContent, source_conditions};
+use crate::sums::{ChecksumAlgorithm, ObjectChecksum, with_checksum};
+use crate::tree::{
+    CONFLICT_ATTEMPTS_MAX, CallerFileSystem, OpenFile, inherited_mode_and_owner, pause_before_retry,
+};
 use ebb_client::{Attr, ClientError, FileKind, Replace, SetAttr, TimeChange};
 use ebb_http::conditions::check_write;
 use ebb_metaplane_protocol::FsError;
@@ -19,12 +25,12 @@ use std::sync::Arc;
 
 /// The preconditions on the object that a new object replaces.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Conditions {
+pub(crate) struct WritePreconditions {
     pub(crate) if_match: Option<ETagCondition>,
     pub(crate) if_none_match: Option<ETagCondition>,
 }
 
-impl Conditions {
+impl WritePreconditions {
     /// Checks the preconditions against `found`, the object that currently has the key. Returns
     /// what the later link operation must still find under that key, so that check and replacement
     /// are atomic.
@@ -38,71 +44,79 @@ impl Conditions {
     }
 }
 
-impl Tree {
+impl CallerFileSystem {
     /// Checks that the caller may put an object at `path`, and creates the unnamed temporary file
     /// for the object's content. The parent folders need not exist yet.
-    pub(crate) async fn begin(
+    pub(crate) async fn create_object_tmpfile(
         &self,
         path: &Path,
-        conditions: &Conditions,
+        conditions: &WritePreconditions,
     ) -> S3Result<Arc<OpenFile>> {
-        for attempt in 0..ATTEMPTS {
-            pause(attempt).await;
+        for attempt in 0..CONFLICT_ATTEMPTS_MAX {
+            pause_before_retry(attempt).await;
             let (folders, found) = self.find(path, Right::Write).await?;
             conditions.check(found.as_ref())?;
-            if folders.is_blocked {
-                return Err(key_conflict());
+            if folders.is_blocked_by_file {
+                return Err(file_folder_conflict_error());
             }
-            let name = path.names.get(folders.above.len()).cloned().unwrap_or_default();
-            let file =
-                match self.limited_call(self.fs.begin_file(&folders.dir, name.as_bytes())).await {
-                    Err(e) if is_not_found(&e) => continue,
-                    made => OpenFile::new(&self.fs, &made.map_err(from_client_error)?),
-                };
-            if let Some(share) = self.caller.writes() {
+            let name = path.names.get(folders.ancestor_inodes.len()).cloned().unwrap_or_default();
+            let file = match self
+                .call_within_user_limit(self.fs.begin_file(&folders.dir, name.as_bytes()))
+                .await
+            {
+                Err(e) if is_not_found(&e) => continue,
+                made => OpenFile::new(&self.fs, &made.map_err(from_client_error)?),
+            };
+            if let Some(share) = self.caller.write_buffer_share() {
                 self.fs.write_within(file.handle, share).map_err(from_client_error)?;
             }
             return Ok(file);
         }
-        Err(contended())
+        Err(too_many_conflicts_error())
     }
 
     /// Makes an object visible, by linking its unnamed temporary file at `path`. In a write-through
     /// folder, waits until the object is in the S3 bucket (R109).
-    pub(crate) async fn publish(
+    pub(crate) async fn publish_object(
         &self,
         file: &OpenFile,
         object: &NewObject,
         path: &Path,
-        conditions: &Conditions,
+        conditions: &WritePreconditions,
     ) -> S3Result<Attr> {
-        let published = self.link(file, object, path, conditions).await;
+        let published = self.link_tmpfile_at_path(file, object, path, conditions).await;
         if published.is_err() {
-            self.prune(path).await;
+            self.remove_empty_parent_folders(path).await;
         }
         published
     }
 
-    async fn link(
+    async fn link_tmpfile_at_path(
         &self,
         file: &OpenFile,
         object: &NewObject,
         path: &Path,
-        conditions: &Conditions,
+        conditions: &WritePreconditions,
     ) -> S3Result<Attr> {
         let (_, name) = path.split();
-        for attempt in 0..ATTEMPTS {
-            pause(attempt).await;
+        for attempt in 0..CONFLICT_ATTEMPTS_MAX {
+            pause_before_retry(attempt).await;
             let (folders, found) = self.find(path, Right::Write).await?;
             let replace = conditions.check(found.as_ref())?;
-            let dir = match folders.above.len() + 1 == path.names.len() {
+            let dir = match folders.ancestor_inodes.len() + 1 == path.names.len() {
                 true => folders.dir,
                 false => self.make_folders(path.split().0, path.bucket_depth).await?,
             };
-            let (mode, owner) = owner_in(&dir, FileKind::File);
+            let (mode, owner) = inherited_mode_and_owner(&dir, FileKind::File);
             let new = ebb_client::NewFile { mode, owner, replace };
             match self
-                .limited_call(self.fs.name_object(file.handle, dir.inode, name, new, object))
+                .call_within_user_limit(self.fs.name_object(
+                    file.handle,
+                    dir.inode,
+                    name,
+                    new,
+                    object,
+                ))
                 .await
             {
                 // Another request has changed the object, or removed the parent folder, since the
@@ -111,27 +125,33 @@ impl Tree {
                 // A folder has the object's name. If that folder is empty and has no marker object
                 // (`folder/`), S3 clients can't see it, so remove it and try again.
                 Err(ClientError::Fs(FsError::IsDirectory)) => {
-                    match self.limited_call(self.fs.delete(dir.inode, name, Deleted::Implied)).await
+                    match self
+                        .call_within_user_limit(self.fs.delete(dir.inode, name, Deleted::Implied))
+                        .await
                     {
-                        Err(e) if !is_not_found(&e) => return Err(key_conflict()),
+                        Err(e) if !is_not_found(&e) => return Err(file_folder_conflict_error()),
                         _ => {}
                     }
                 }
                 named => return named.map_err(from_client_error),
             }
         }
-        Err(contended())
+        Err(too_many_conflicts_error())
     }
 
     /// Handles the PUT of a folder marker (an empty object `folder/`): creates the folder if
     /// necessary, and marks it as an object of its own.
-    pub(crate) async fn put_marker(&self, path: &Path, conditions: &Conditions) -> S3Result<Attr> {
-        for attempt in 0..ATTEMPTS {
-            pause(attempt).await;
+    pub(crate) async fn put_folder_marker(
+        &self,
+        path: &Path,
+        conditions: &WritePreconditions,
+    ) -> S3Result<Attr> {
+        for attempt in 0..CONFLICT_ATTEMPTS_MAX {
+            pause_before_retry(attempt).await;
             let (folders, found) = self.find(path, Right::Write).await?;
             conditions.check(found.as_ref())?;
-            if folders.is_blocked {
-                return Err(key_conflict());
+            if folders.is_blocked_by_file {
+                return Err(file_folder_conflict_error());
             }
             if let Some(marker) = found {
                 return Ok(marker);
@@ -141,23 +161,23 @@ impl Tree {
             // too.
             let dir = self.make_folders(&path.names, path.bucket_depth).await?;
             let set = SetAttr { mtime: Some(TimeChange::Now), ..SetAttr::default() };
-            let made = self.limited_call(self.fs.setattr(dir.inode, set)).await;
+            let made = self.call_within_user_limit(self.fs.setattr(dir.inode, set)).await;
             match made {
                 Err(e) if is_not_found(&e) => {}
                 made => return made.map_err(from_client_error),
             }
         }
-        Err(contended())
+        Err(too_many_conflicts_error())
     }
 
-    async fn store(
+    async fn store_object(
         self,
         path: Path,
-        mut source: Source,
+        mut source: IncomingContent,
         headers: Headers,
-        conditions: Conditions,
+        conditions: WritePreconditions,
     ) -> S3Result<(Attr, Etag, Option<ObjectChecksum>)> {
-        if path.is_marker {
+        if path.is_folder_marker {
             self.find(&path, Right::Write).await?;
             while let Some((_, piece)) = source.next().await? {
                 if !piece.is_empty() {
@@ -168,17 +188,17 @@ impl Tree {
                 }
             }
             let sum = source.finish()?.sum;
-            let marker = self.put_marker(&path, &conditions).await?;
+            let marker = self.put_folder_marker(&path, &conditions).await?;
             return Ok((marker.clone(), etag_of(&marker), sum));
         }
-        let file = self.begin(&path, &conditions).await?;
+        let file = self.create_object_tmpfile(&path, &conditions).await?;
         while let Some((at, piece)) = source.next().await? {
             self.write(&file, at, &piece).await.map_err(from_client_error)?;
         }
         let received = source.finish()?;
         let etag = Etag { hash: received.md5, parts: 0 };
         let object = new_object(headers, etag, received.sum.as_ref(), &[]);
-        Ok((self.publish(&file, &object, &path, &conditions).await?, etag, received.sum))
+        Ok((self.publish_object(&file, &object, &path, &conditions).await?, etag, received.sum))
     }
 
     pub(crate) async fn put(
@@ -186,19 +206,19 @@ impl Tree {
         mut request: S3Request<PutObjectInput>,
     ) -> S3Result<PutObjectOutput> {
         let body = request.input.body.take();
-        let source = Source::of_body(&request, body)?;
-        let headers = headers::of_request(&request.headers)?;
+        let source = IncomingContent::of_body(&request, body)?;
+        let headers = headers::headers_to_store(&request.headers)?;
         let PutObjectInput { bucket, key, if_match, if_none_match, .. } = request.input;
         let (path, conditions) =
-            (self.path(&bucket, &key)?, Conditions { if_match, if_none_match });
-        let (attr, etag, sum) = self.store(path, source, headers, conditions).await?;
+            (self.path(&bucket, &key)?, WritePreconditions { if_match, if_none_match });
+        let (attr, etag, sum) = self.store_object(path, source, headers, conditions).await?;
         let output = PutObjectOutput {
-            e_tag: Some(tag(etag)),
-            size: Some(signed(crate::read::size_of(&attr))),
+            e_tag: Some(to_s3_etag(etag)),
+            size: Some(saturating_i64(crate::read::object_size_bytes(&attr))),
             checksum_type: sum.as_ref().map(|sum| ChecksumType::from_static(sum.kind())),
             ..Default::default()
         };
-        Ok(with_sum!(output, sum))
+        Ok(with_checksum!(output, sum))
     }
 
     pub(crate) async fn copy(
@@ -209,7 +229,7 @@ impl Tree {
         let path = self.path(&input.bucket, &input.key)?;
         let (from, object) =
             self.open_copy_source(&request.headers, source_conditions!(input)).await?;
-        let asked = headers::of_request(&request.headers)?;
+        let asked = headers::headers_to_store(&request.headers)?;
         let headers = match input.metadata_directive.as_ref().map(MetadataDirective::as_str) {
             Some(MetadataDirective::REPLACE) => asked,
             _ if from.names == path.names => {
@@ -220,10 +240,13 @@ impl Tree {
             }
             _ => Headers::clone(&object.headers),
         };
-        let mut source = Source::of_copy(self.pieces(&object, 0..object.size), object.size)?;
+        let mut source = IncomingContent::of_copy(
+            self.stream_object_range(&object, 0..object.size),
+            object.size,
+        )?;
         source.algorithm = match &input.checksum_algorithm {
-            Some(name) => Some(Algorithm::of_name(name.as_str())?),
-            None => sum_of(&object.headers).map(|sum| sum.algorithm),
+            Some(name) => Some(ChecksumAlgorithm::of_name(name.as_str())?),
+            None => stored_checksum(&object.headers).map(|sum| sum.algorithm),
         };
         // Parse `If-Match` and `If-None-Match` here, because the S3 library s3s doesn't parse them
         // for CopyObject.
@@ -232,18 +255,18 @@ impl Tree {
             let parsed = value.map(ETagCondition::parse_http_header).transpose();
             parsed.map_err(|_| s3_error!(InvalidArgument, "{name} is an etag or *"))
         };
-        let conditions = Conditions {
+        let conditions = WritePreconditions {
             if_match: condition("if-match")?,
             if_none_match: condition("if-none-match")?,
         };
-        let (attr, etag, sum) = self.store(path, source, headers, conditions).await?;
+        let (attr, etag, sum) = self.store_object(path, source, headers, conditions).await?;
         let result = CopyObjectResult {
-            e_tag: Some(tag(etag)),
+            e_tag: Some(to_s3_etag(etag)),
             last_modified: Some(timestamp(attr.mtime)),
             ..Default::default()
         };
         Ok(CopyObjectOutput {
-            copy_object_result: Some(with_sum!(result, sum)),
+            copy_object_result: Some(with_checksum!(result, sum)),
             ..Default::default()
         })
     }

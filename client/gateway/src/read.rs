@@ -5,10 +5,10 @@
 //! time. So slow clients can slow others down, but never block them.
 
 use crate::access::Right;
-use crate::error::{contended, from_client_error, is_not_found};
+use crate::error::{from_client_error, is_not_found, too_many_conflicts_error};
 use crate::keys::Path;
-use crate::shares::Shares;
-use crate::tree::{ATTEMPTS, OpenFile, Tree, pause};
+use crate::shares::FairShareLimit;
+use crate::tree::{CONFLICT_ATTEMPTS_MAX, CallerFileSystem, OpenFile, pause_before_retry};
 use bytes::Bytes;
 use ebb_client::{Advice, Attr, ClientError, FileKind, OpenFlags};
 use ebb_metaplane_protocol::attr::device_text;
@@ -21,12 +21,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-const PIECE_BYTES: u64 = 1 << 20;
+const READ_SIZE_BYTES: u64 = 1 << 20;
 /// Number of bytes that a GET reads at a time when the gateway's readahead memory is used up. Such
 /// a read is not charged to that memory.
-const SMALL_PIECE_BYTES: u64 = 64 << 10;
+const LOW_MEMORY_READ_SIZE_BYTES: u64 = 64 << 10;
 /// Maximum number of concurrent reads for one GET or copy.
-const PIECES_MAX: usize = 8;
+const READS_IN_FLIGHT_MAX: usize = 8;
 
 /// A snapshot of an object's attributes and headers, with access to its content.
 pub(crate) struct Object {
@@ -40,7 +40,7 @@ pub(crate) struct Object {
 }
 
 /// Returns the size in bytes that S3 clients see for a file, a folder or a device file.
-pub(crate) fn size_of(attr: &Attr) -> u64 {
+pub(crate) fn object_size_bytes(attr: &Attr) -> u64 {
     match attr.kind {
         FileKind::Directory => 0,
         FileKind::CharDevice | FileKind::BlockDevice => device_text(attr.size as u32).len() as u64,
@@ -48,23 +48,25 @@ pub(crate) fn size_of(attr: &Attr) -> u64 {
     }
 }
 
-impl Tree {
+impl CallerFileSystem {
     /// Looks up the object at `path`. If `opens` is set, also opens the object's file, so that the
     /// content stays readable even if the object is replaced.
     pub(crate) async fn object(&self, path: &Path, opens: bool) -> S3Result<Object> {
-        for attempt in 0..ATTEMPTS {
-            pause(attempt).await;
+        for attempt in 0..CONFLICT_ATTEMPTS_MAX {
+            pause_before_retry(attempt).await;
             let attr = self.find(path, Right::Read).await?.1.ok_or_else(|| s3_error!(NoSuchKey))?;
             let (fs, inode) = (&self.fs, attr.inode);
             let opened = match attr.kind {
                 FileKind::File if opens => {
-                    let opened = self.limited_call(fs.open(inode, OpenFlags::default())).await;
+                    let opened =
+                        self.call_within_user_limit(fs.open(inode, OpenFlags::default())).await;
                     opened
                         .map(|file| (file.attr.clone(), Some(OpenFile::new(fs, &file)), Vec::new()))
                 }
-                FileKind::Symlink => {
-                    self.limited_call(fs.readlink(inode)).await.map(|target| (attr, None, target))
-                }
+                FileKind::Symlink => self
+                    .call_within_user_limit(fs.readlink(inode))
+                    .await
+                    .map(|target| (attr, None, target)),
                 FileKind::CharDevice | FileKind::BlockDevice => {
                     Ok((attr.clone(), None, device_text(attr.size as u32)))
                 }
@@ -72,7 +74,7 @@ impl Tree {
             };
             let found = async {
                 let (attr, file, content) = opened?;
-                let (headers, size) = (self.headers(&attr).await?, size_of(&attr));
+                let (headers, size) = (self.headers(&attr).await?, object_size_bytes(&attr));
                 Ok(Object { attr, headers, size, file, content: content.into() })
             };
             match found.await {
@@ -81,68 +83,93 @@ impl Tree {
                 found => return found.map_err(from_client_error),
             }
         }
-        Err(contended())
+        Err(too_many_conflicts_error())
     }
 
     /// Returns a stream of the bytes in `range` of `object`, which must have been opened.
-    pub(crate) fn pieces(&self, object: &Object, range: Range<u64>) -> Pieces {
+    pub(crate) fn stream_object_range(
+        &self,
+        object: &Object,
+        range: Range<u64>,
+    ) -> ObjectByteStream {
         match &object.file {
-            Some(file) => self.pieces_of(file, range),
+            Some(file) => self.stream_file_range(file, range),
             None => {
                 let within = |at: u64| (at as usize).min(object.content.len());
-                let ready = Some(object.content.slice(within(range.start)..within(range.end)));
-                let (ahead, reads) = (
-                    (self.gateway.readahead.clone(), Arc::clone(&self.caller.name)),
+                let prefetched_bytes =
+                    Some(object.content.slice(within(range.start)..within(range.end)));
+                let (readahead_limit_and_user, reads_in_flight) = (
+                    (self.gateway.readahead_memory_limit.clone(), Arc::clone(&self.caller.name)),
                     FuturesOrdered::new(),
                 );
-                Pieces { ready, file: None, rest: 0..0, ahead, reads }
+                ObjectByteStream {
+                    prefetched_bytes,
+                    file: None,
+                    unrequested_range: 0..0,
+                    readahead_limit_and_user,
+                    reads_in_flight,
+                }
             }
         }
     }
 
-    pub(crate) fn pieces_of(&self, file: &Arc<OpenFile>, range: Range<u64>) -> Pieces {
+    pub(crate) fn stream_file_range(
+        &self,
+        file: &Arc<OpenFile>,
+        range: Range<u64>,
+    ) -> ObjectByteStream {
         // Ignore an error: if the handle is bad, the reads report it.
         let _ = self.fs.advise(file.handle, range.clone(), Advice::Exactly);
-        let (ahead, reads) = (
-            (self.gateway.readahead.clone(), Arc::clone(&self.caller.name)),
+        let (readahead_limit_and_user, reads_in_flight) = (
+            (self.gateway.readahead_memory_limit.clone(), Arc::clone(&self.caller.name)),
             FuturesOrdered::new(),
         );
-        Pieces { ready: None, file: Some(Arc::clone(file)), rest: range, ahead, reads }
+        ObjectByteStream {
+            prefetched_bytes: None,
+            file: Some(Arc::clone(file)),
+            unrequested_range: range,
+            readahead_limit_and_user,
+            reads_in_flight,
+        }
     }
 }
 
 /// A stream of an object's bytes, which reads ahead.
-pub(crate) struct Pieces {
+pub(crate) struct ObjectByteStream {
     /// Bytes that were already read, and that the stream returns before all others.
-    pub(crate) ready: Option<Bytes>,
+    pub(crate) prefetched_bytes: Option<Bytes>,
     file: Option<Arc<OpenFile>>,
     /// The range for which no read has been started yet.
-    rest: Range<u64>,
-    ahead: (Shares, Arc<str>),
-    reads: FuturesOrdered<BoxFuture<'static, Result<Bytes, ClientError>>>,
+    unrequested_range: Range<u64>,
+    readahead_limit_and_user: (FairShareLimit, Arc<str>),
+    reads_in_flight: FuturesOrdered<BoxFuture<'static, Result<Bytes, ClientError>>>,
 }
 
-impl Pieces {
+impl ObjectByteStream {
     fn start_reads(&mut self) {
         let Some(file) = &self.file else { return };
-        while !self.rest.is_empty() && self.reads.len() < PIECES_MAX {
-            let Range { start, end } = self.rest;
+        while !self.unrequested_range.is_empty() && self.reads_in_flight.len() < READS_IN_FLIGHT_MAX
+        {
+            let Range { start, end } = self.unrequested_range;
             let piece = |most: u64| (most - start % most).min(end - start);
-            let share = self.ahead.0.take(&self.ahead.1, piece(PIECE_BYTES) as usize);
+            let share = self
+                .readahead_limit_and_user
+                .0
+                .take(&self.readahead_limit_and_user.1, piece(READ_SIZE_BYTES) as usize);
             let length = match &share {
-                Some(_) => piece(PIECE_BYTES),
-                None if self.reads.is_empty() => piece(SMALL_PIECE_BYTES),
+                Some(_) => piece(READ_SIZE_BYTES),
+                None if self.reads_in_flight.is_empty() => piece(LOW_MEMORY_READ_SIZE_BYTES),
                 None => return,
             };
-            self.rest.start += length;
+            self.unrequested_range.start += length;
             let file = Arc::clone(file);
-            self.reads.push_back(Box::pin(async move {
+            self.reads_in_flight.push_back(Box::pin(async move {
                 let bytes = file.fs.read(file.handle, start, length).await?;
                 match share {
                     // A short read means that another client has truncated the file, so the
                     // announced length can't be sent.
                     _ if bytes.len() as u64 != length => Err(ClientError::Stale),
-                    Some(share) => Ok(share.until_sent(bytes)),
+                    Some(share) => Ok(share.attach_to_bytes(bytes)),
                     None => Ok(bytes),
                 }
             }));
@@ -150,14 +177,16 @@ impl Pieces {
     }
 }
 
-impl Stream for Pieces {
+impl Stream for ObjectByteStream {
     type Item = Result<Bytes, ClientError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        if let Some(ready) = self.ready.take().filter(|piece| !piece.is_empty()) {
-            return Poll::Ready(Some(Ok(ready)));
+        if let Some(prefetched_bytes) =
+            self.prefetched_bytes.take().filter(|piece| !piece.is_empty())
+        {
+            return Poll::Ready(Some(Ok(prefetched_bytes)));
         }
         self.start_reads();
-        self.reads.poll_next_unpin(cx)
+        self.reads_in_flight.poll_next_unpin(cx)
     }
 }

@@ -6,9 +6,9 @@ use crate::error::from_client_error;
 use crate::front::RequestContext;
 use crate::get::check_version;
 use crate::headers::etag_of;
-use crate::read::{Object, Pieces};
-use crate::sums::{Algorithm, Hasher, ObjectChecksum};
-use crate::tree::Tree;
+use crate::read::{Object, ObjectByteStream};
+use crate::sums::{ChecksumAlgorithm, Hasher, ObjectChecksum};
+use crate::tree::CallerFileSystem;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
@@ -22,11 +22,11 @@ use s3s::{S3ErrorCode, S3Request, S3Result, TrailingHeaders, s3_error};
 const BODY_BYTES_MAX: u64 = 5 << 30;
 
 /// A stream of bytes to write, with their declared length and checksums.
-pub(crate) struct Source {
+pub(crate) struct IncomingContent {
     pieces: BoxStream<'static, S3Result<Bytes>>,
     pub(crate) length: Option<u64>,
     /// The algorithm of the checksum to compute over the bytes, if any.
-    pub(crate) algorithm: Option<Algorithm>,
+    pub(crate) algorithm: Option<ChecksumAlgorithm>,
     md5: Option<Vec<u8>>,
     /// The checksum that the client has sent in a header.
     sum: Option<String>,
@@ -36,32 +36,43 @@ pub(crate) struct Source {
     context: Option<RequestContext>,
     /// Number of bytes received so far. The next two fields hash these bytes.
     size: u64,
-    digest: Md5,
+    md5_hasher: Md5,
     hasher: Option<Hasher>,
 }
 
 /// The size and checksums of bytes that have arrived and were verified.
 #[derive(Clone, Debug)]
-pub(crate) struct Received {
+pub(crate) struct VerifiedContent {
     pub(crate) size: u64,
     pub(crate) md5: [u8; 16],
     pub(crate) sum: Option<ObjectChecksum>,
 }
 
-fn too_large() -> s3s::S3Error {
+fn body_too_large_error() -> s3s::S3Error {
     s3_error!(EntityTooLarge, "one request may have 5 GiB: use a multipart upload")
 }
 
-impl Source {
+impl IncomingContent {
     fn new(pieces: BoxStream<'static, S3Result<Bytes>>, length: Option<u64>) -> S3Result<Self> {
         if length.is_some_and(|length| length > BODY_BYTES_MAX) {
-            return Err(too_large());
+            return Err(body_too_large_error());
         }
-        let (algorithm, md5, sum, trailers, context, size, digest, hasher) = Default::default();
-        Ok(Self { pieces, length, algorithm, md5, sum, trailers, context, size, digest, hasher })
+        let (algorithm, md5, sum, trailers, context, size, md5_hasher, hasher) = Default::default();
+        Ok(Self {
+            pieces,
+            length,
+            algorithm,
+            md5,
+            sum,
+            trailers,
+            context,
+            size,
+            md5_hasher,
+            hasher,
+        })
     }
 
-    pub(crate) fn of_copy(pieces: Pieces, length: u64) -> S3Result<Self> {
+    pub(crate) fn of_copy(pieces: ObjectByteStream, length: u64) -> S3Result<Self> {
         Self::new(pieces.map_err(from_client_error).boxed(), Some(length))
     }
 
@@ -80,7 +91,7 @@ impl Source {
         let length = length.map(|text| text.parse().map_err(|_| s3_error!(InvalidArgument)));
         let pieces = futures::stream::iter(body).flatten();
         let pieces = pieces.map_err(|e| match e.to_string() {
-            why if why.contains("Sha256Mismatch") => crate::error::custom(
+            why if why.contains("Sha256Mismatch") => crate::error::custom_s3_error(
                 hyper::StatusCode::BAD_REQUEST,
                 "XAmzContentSHA256Mismatch",
                 "the body does not match its x-amz-content-sha256".into(),
@@ -92,7 +103,7 @@ impl Source {
             let md5 = BASE64.decode(text).ok().filter(|md5| md5.len() == 16);
             md5.ok_or_else(|| s3_error!(InvalidDigest, "Content-MD5 is 16 bytes in base64"))
         });
-        let algorithm = Algorithm::of_request(headers)?;
+        let algorithm = ChecksumAlgorithm::of_request(headers)?;
         let has_trailer = headers.contains_key("x-amz-trailer") && algorithm.is_some();
         Ok(Self {
             algorithm,
@@ -114,11 +125,11 @@ impl Source {
             Some(length) if self.size > length => {
                 return Err(s3_error!(IncompleteBody, "the body is longer than declared"));
             }
-            None if self.size > BODY_BYTES_MAX => return Err(too_large()),
+            None if self.size > BODY_BYTES_MAX => return Err(body_too_large_error()),
             _ => {}
         }
-        self.context.iter().for_each(|context| context.release_buffered(piece.len()));
-        self.digest.update(&piece);
+        self.context.iter().for_each(|context| context.release_buffered_bytes(piece.len()));
+        self.md5_hasher.update(&piece);
         if let Some(algorithm) = self.algorithm {
             self.hasher.get_or_insert_with(|| Hasher::new(algorithm)).update(&piece);
         }
@@ -126,8 +137,8 @@ impl Source {
     }
 
     /// Verifies the length and the checksums of the body, after all of it was received.
-    pub(crate) fn finish(self) -> S3Result<Received> {
-        let (size, md5): (_, [u8; 16]) = (self.size, self.digest.finalize().into());
+    pub(crate) fn finish(self) -> S3Result<VerifiedContent> {
+        let (size, md5): (_, [u8; 16]) = (self.size, self.md5_hasher.finalize().into());
         if let Some(length) = self.length.filter(|length| *length != size) {
             return Err(s3_error!(IncompleteBody, "the body has {size} bytes, not {length}"));
         }
@@ -146,7 +157,7 @@ impl Source {
                 return Err(s3_error!(BadDigest, "the body does not match its {name}"));
             }
         }
-        Ok(Received { size, md5, sum })
+        Ok(VerifiedContent { size, md5, sum })
     }
 }
 
@@ -164,7 +175,7 @@ macro_rules! source_conditions {
 }
 pub(crate) use source_conditions;
 
-impl Tree {
+impl CallerFileSystem {
     /// Opens the source object of a copy. Fails unless the caller may read that object (R126).
     pub(crate) async fn open_copy_source(
         &self,

@@ -1,14 +1,14 @@
 //! Starts and stops a gateway, and has the state that its requests share.
 
-use crate::access::Access;
+use crate::access::AccessControl;
 use crate::certificate::Certificate;
 use crate::config::GatewayConfig;
 use crate::error::from_client_error;
-use crate::front::Front;
+use crate::front::HttpFrontend;
 use crate::headers::HeaderCache;
 use crate::keys::Buckets;
 use crate::metrics::GatewayMetrics;
-use crate::shares::Shares;
+use crate::shares::FairShareLimit;
 use crate::sts::Issuers;
 use crate::uploads::Uploads;
 use ebb_client::{ClientError, Cluster, FileSystem};
@@ -30,20 +30,20 @@ use tokio::task::JoinSet;
 const CONNECTIONS_MAX: usize = 1_536;
 /// Maximum number of bytes that the S3 library s3s buffers for all requests together, not counting
 /// a small free amount for each request.
-const HELD_BYTES_MAX: usize = 192 << 20;
+const BUFFERED_BYTES_MAX: usize = 192 << 20;
 /// Maximum number of connections that wait to be accepted (the backlog of `listen`).
-const BACKLOG: u32 = 4_096;
+const LISTEN_BACKLOG: u32 = 4_096;
 /// Maximum number of bytes that all GETs and copies together read ahead.
-const AHEAD_BYTES_MAX: usize = 64 << 20;
+const READAHEAD_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of bytes that the gateway has received from clients, and that no data node has
 /// acknowledged yet.
-const WRITTEN_BYTES_MAX: usize = 32 << 20;
+const WRITE_BUFFER_BYTES_MAX: usize = 32 << 20;
 /// Timeout for closing the session at shutdown. It is short, because after `ebb down` no server
 /// answers.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between two scans that abort multipart uploads which are idle, or whose user may no
 /// longer write the object.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+const STALE_UPLOAD_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Why a gateway does not start.
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +68,7 @@ pub enum StartError {
 
 /// Returns the configuration of the client library, through which the gateway uses the cluster.
 pub(crate) fn client_config() -> ebb_client::Config {
-    let write_buffer_bytes = WRITTEN_BYTES_MAX;
+    let write_buffer_bytes = WRITE_BUFFER_BYTES_MAX;
     ebb_client::Config { write_buffer_bytes, ..Default::default() }
 }
 
@@ -80,18 +80,18 @@ pub(crate) struct Gateway {
     /// Timeout of calls to the cluster.
     pub(crate) cluster_timeout: Duration,
     fs: OnceCell<FileSystem>,
-    pub(crate) access: Access,
+    pub(crate) access: AccessControl,
     pub(crate) buckets: Buckets,
     pub(crate) headers: HeaderCache,
     pub(crate) uploads: Uploads,
     pub(crate) issuers: Issuers,
     /// Limits the number of requests in progress, and divides that limit fairly among users.
-    pub(crate) requests: Shares,
+    pub(crate) request_limit: FairShareLimit,
     /// Limits the memory for request bodies that the S3 library s3s buffers, and for large replies
     /// that wait to be sent.
-    pub(crate) buffered: Shares,
+    pub(crate) buffer_memory_limit: FairShareLimit,
     /// Limits the memory for the bytes that GETs and copies read ahead.
-    pub(crate) readahead: Shares,
+    pub(crate) readahead_memory_limit: FairShareLimit,
 }
 
 impl Gateway {
@@ -106,17 +106,17 @@ impl Gateway {
         let no_bucket = || format!("bucket {:?} is not s3://BUCKET[/PREFIX]", config.bucket);
         Ok(Self {
             meta: config.meta.clone(),
-            label: crate::peers::label(address, for_peers),
+            label: crate::peers::gateway_session_label(address, for_peers),
             cluster_timeout: ebb_client::Config::default().timeout,
             fs: OnceCell::new(),
-            access: Access::new(&key),
+            access: AccessControl::new(&key),
             buckets: Buckets::of_url(&config.bucket).ok_or_else(no_bucket)?,
             headers: HeaderCache::default(),
             uploads: Uploads::new(for_peers),
             issuers: Issuers::load(config.issuers.clone())?,
-            requests: Shares::new(CONNECTIONS_MAX),
-            buffered: Shares::new(HELD_BYTES_MAX),
-            readahead: Shares::new(AHEAD_BYTES_MAX),
+            request_limit: FairShareLimit::new(CONNECTIONS_MAX),
+            buffer_memory_limit: FairShareLimit::new(BUFFERED_BYTES_MAX),
+            readahead_memory_limit: FairShareLimit::new(READAHEAD_BYTES_MAX),
             key,
         })
     }
@@ -139,10 +139,10 @@ impl Gateway {
     /// Aborts multipart uploads that are idle, or whose user may no longer write the object.
     /// Otherwise their parts would keep counting in the volume's quota and bill, and the volume's
     /// owner can't abort another user's uploads.
-    async fn sweep(&self) {
+    async fn abort_stale_uploads(&self) {
         let Some(fs) = self.fs.get() else { return };
-        for (id, caller) in self.uploads.sweep() {
-            match self.renew(fs, &caller).await {
+        for (id, caller) in self.uploads.abort_idle_and_list_others() {
+            match self.refresh_rights(fs, &caller).await {
                 Ok(()) => {}
                 Err(ClientError::Fs(FsError::Denied(_))) => self.uploads.end(&id, None),
                 Err(_) => return,
@@ -170,13 +170,13 @@ fn listen(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> 
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;
         let local = socket.local_addr()?;
-        Ok((socket.listen(BACKLOG)?, local))
+        Ok((socket.listen(LISTEN_BACKLOG)?, local))
     };
     bind().map_err(|source| StartError::Listen { address, source })
 }
 
 /// Returns the IP address at which other gateways reach this gateway.
-async fn advertised(config: &GatewayConfig) -> std::io::Result<IpAddr> {
+async fn advertised_ip(config: &GatewayConfig) -> std::io::Result<IpAddr> {
     let own = config.advertise.unwrap_or(config.listen.ip());
     let Some(meta) = config.meta.first().filter(|_| own.is_unspecified()) else { return Ok(own) };
     // Connecting a UDP socket sends nothing. It only makes the kernel choose the local address of
@@ -220,7 +220,7 @@ impl Server {
                 return Err(bad("give both certificate_file and private_key_file, or none".into()));
             }
         };
-        let own = advertised(&config).await;
+        let own = advertised_ip(&config).await;
         let own = own.map_err(|e| bad(format!("no route to the metadata servers: {e}")))?;
         let (clients, address) = listen(config.listen)?;
         let within = if config.advertise.is_some() { config.listen.ip() } else { own };
@@ -233,7 +233,7 @@ impl Server {
         monitor.watch(GatewayMetrics { leader, replies: Arc::clone(&replies) });
         let for_peers = (own, peer_address.port()).into();
         let gateway = Arc::new(Gateway::new(&config, key, address, for_peers).map_err(bad)?);
-        let front = Front::new(Arc::clone(&gateway), config.domain);
+        let front = HttpFrontend::new(Arc::clone(&gateway), config.domain);
         let of_cluster = ebb_rpc::tls::server_config(&gateway.key);
         let answer = replies.count(front.answer(true));
         let for_clients = public_port(answer, CONNECTIONS_MAX, certificate.clone());
@@ -248,8 +248,8 @@ impl Server {
         tasks.spawn(port::serve(peers, for_peers, stopped.clone()));
         let swept = Arc::clone(&gateway);
         tasks.spawn(async move {
-            while tokio::time::timeout(SWEEP_INTERVAL, stopped.changed()).await.is_err() {
-                tokio::select! { () = swept.sweep() => {}, _ = stopped.changed() => return }
+            while tokio::time::timeout(STALE_UPLOAD_SCAN_INTERVAL, stopped.changed()).await.is_err() {
+                tokio::select! { () = swept.abort_stale_uploads() => {}, _ = stopped.changed() => return }
             }
         });
         Ok(Self { gateway, address, monitor, certificate, stop, tasks })
@@ -288,7 +288,7 @@ impl Server {
         if let Some(fs) = self.gateway.fs.get() {
             // A timeout is harmless: each acknowledged PUT is durable, and the session expires by
             // itself.
-            let _ = tokio::time::timeout(CLOSE_TIMEOUT, fs.cluster().close()).await;
+            let _ = tokio::time::timeout(SESSION_CLOSE_TIMEOUT, fs.cluster().close()).await;
         }
     }
 }

@@ -10,28 +10,28 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 #[derive(Clone)]
-pub(crate) struct Shares {
+pub(crate) struct FairShareLimit {
     max: usize,
-    taken: Arc<Mutex<Taken>>,
+    used_amounts: Arc<Mutex<UsedAmounts>>,
 }
 
 #[derive(Default)]
-struct Taken {
-    all: usize,
+struct UsedAmounts {
+    total_amount: usize,
     by_user: HashMap<Arc<str>, usize>,
 }
 
 /// A reservation of part of a shared limit, held by one request or upload. The reservation is
 /// released on drop.
 pub(crate) struct Share {
-    of: Shares,
+    of: FairShareLimit,
     user: Arc<str>,
     amount: usize,
 }
 
-impl Shares {
+impl FairShareLimit {
     pub(crate) fn new(max: usize) -> Self {
-        Self { max, taken: Arc::default() }
+        Self { max, used_amounts: Arc::default() }
     }
 
     /// Returns a reservation of zero units for `user`, which can grow later.
@@ -52,38 +52,38 @@ impl Share {
         if amount == self.amount {
             return true;
         }
-        let (max, mut taken) = (self.of.max, lock(&self.of.taken));
-        let all = taken.all - self.amount + amount;
-        let own = taken.by_user.get(&self.user).unwrap_or(&0) - self.amount + amount;
-        let is_fair = || has_capacity(max, all - 1, own - 1) || *self.user == *OPERATOR;
-        if amount > self.amount && (all > max || !is_fair()) {
+        let (max, mut used_amounts) = (self.of.max, lock(&self.of.used_amounts));
+        let total_amount = used_amounts.total_amount - self.amount + amount;
+        let own = used_amounts.by_user.get(&self.user).unwrap_or(&0) - self.amount + amount;
+        let is_fair = || has_capacity(max, total_amount - 1, own - 1) || *self.user == *OPERATOR;
+        if amount > self.amount && (total_amount > max || !is_fair()) {
             return false;
         }
         match own {
-            0 => taken.by_user.remove(&self.user),
-            own => taken.by_user.insert(Arc::clone(&self.user), own),
+            0 => used_amounts.by_user.remove(&self.user),
+            own => used_amounts.by_user.insert(Arc::clone(&self.user), own),
         };
-        (taken.all, self.amount) = (all, amount);
+        (used_amounts.total_amount, self.amount) = (total_amount, amount);
         true
     }
 
-    pub(crate) fn add_one(&mut self) -> bool {
+    pub(crate) fn try_grow_by_one(&mut self) -> bool {
         self.set(self.amount + 1)
     }
 
     /// Attaches this reservation to `bytes`, so that the reservation is released when the buffer is
     /// dropped.
-    pub(crate) fn until_sent(self, bytes: Bytes) -> Bytes {
-        Bytes::from_owner(Counted { bytes, _share: self })
+    pub(crate) fn attach_to_bytes(self, bytes: Bytes) -> Bytes {
+        Bytes::from_owner(BytesWithShare { bytes, _share: self })
     }
 }
 
-struct Counted {
+struct BytesWithShare {
     bytes: Bytes,
     _share: Share,
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for BytesWithShare {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -101,12 +101,12 @@ mod tests {
 
     #[test]
     fn one_user_leaves_a_quarter_to_others() {
-        let shares = Shares::new(100);
+        let shares = FairShareLimit::new(100);
         let all_of = |user: &str| Vec::from_iter((0..).map_while(|_| shares.take(&user.into(), 1)));
-        let taken = ["a", "b", "c"].map(all_of);
-        assert_eq!(taken.each_ref().map(Vec::len), [75, 25, 0]);
-        drop(taken);
+        let used_amounts = ["a", "b", "c"].map(all_of);
+        assert_eq!(used_amounts.each_ref().map(Vec::len), [75, 25, 0]);
+        drop(used_amounts);
         assert_eq!(all_of(OPERATOR).len(), 100);
-        assert!(lock(&shares.taken).by_user.is_empty());
+        assert!(lock(&shares.used_amounts).by_user.is_empty());
     }
 }

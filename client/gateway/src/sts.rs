@@ -5,8 +5,8 @@
 
 use crate::access::{S3Key, now_s};
 use crate::config::Issuer;
-use crate::error::{custom, from_client_error};
-use crate::jwt::{Jwt, Keys};
+use crate::error::{custom_s3_error, from_client_error};
+use crate::jwt::{IssuerKeys, Jwt};
 use crate::server::Gateway;
 use ebb_dataplane_protocol::token::{Caveat, Token};
 use ebb_metaplane_protocol::user_table::Login;
@@ -24,19 +24,19 @@ use time::format_description::well_known::Rfc3339;
 /// before the sender is authenticated.
 const BODY_BYTES_MAX: usize = 32 << 10;
 /// Timeout for reading the body, and for each call to the leader.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const LOGIN_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The file with an issuer's keys is read again after this time.
-const KEYS_AGE_MAX: Duration = Duration::from_secs(1);
+const KEYS_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An issuer's keys, and when they were read.
-type CachedKeys = Mutex<(Arc<Keys>, Instant)>;
+type CachedKeys = Mutex<(Arc<IssuerKeys>, Instant)>;
 
 /// The OIDC providers in the gateway's configuration, each with its cached public keys.
 pub(crate) struct Issuers(Vec<(Issuer, CachedKeys)>);
 
-fn read(issuer: &Issuer) -> Result<Arc<Keys>, String> {
+fn read_issuer_keys(issuer: &Issuer) -> Result<Arc<IssuerKeys>, String> {
     let text = std::fs::read(&issuer.keys_file).map_err(|e| e.to_string());
-    let keys = text.and_then(|text| Keys::of_json(&text)).map(Arc::new);
+    let keys = text.and_then(|text| IssuerKeys::of_json(&text)).map(Arc::new);
     keys.map_err(|e| format!("keys_file {}: {e}", issuer.keys_file.display()))
 }
 
@@ -44,7 +44,9 @@ impl Issuers {
     pub(crate) fn load(issuers: Vec<Issuer>) -> Result<Self, String> {
         let one = |issuer: Issuer| match issuer.audience.is_empty() {
             true => Err(format!("the issuer {} needs an audience", issuer.issuer)),
-            false => read(&issuer).map(|keys| (issuer, Mutex::new((keys, Instant::now())))),
+            false => {
+                read_issuer_keys(&issuer).map(|keys| (issuer, Mutex::new((keys, Instant::now()))))
+            }
         };
         issuers.into_iter().map(one).collect::<Result<_, _>>().map(Self)
     }
@@ -57,11 +59,13 @@ impl Issuers {
         let (issuer, known) = found.ok_or("the gateway's configuration lacks this issuer")?;
         let keys = {
             let mut known = crate::lock(known);
-            if known.1.elapsed() >= KEYS_AGE_MAX {
+            if known.1.elapsed() >= KEYS_RELOAD_INTERVAL {
                 // If the file can't be read, use no keys: a key that was removed from the file must
                 // not stay in use.
                 *known = (
-                    read(issuer).inspect_err(|error| tracing::warn!(error)).unwrap_or_default(),
+                    read_issuer_keys(issuer)
+                        .inspect_err(|error| tracing::warn!(error))
+                        .unwrap_or_default(),
                     Instant::now(),
                 );
             }
@@ -74,19 +78,20 @@ impl Issuers {
 
 /// Returns whether a request is for the AWS Security Token Service (STS), and not for S3. STS
 /// requests are POSTs to `/` without a query or with `Action=`, which S3 never uses.
-pub(crate) fn is_login(request: &hyper::Request<Incoming>) -> bool {
+pub(crate) fn is_sts_request(request: &hyper::Request<Incoming>) -> bool {
     let uri = request.uri();
     let is_action = uri.query().is_none_or(|query| query.contains("Action="));
     request.method() == hyper::Method::POST && uri.path() == "/" && is_action
 }
 
-fn invalid(why: impl Into<String>) -> S3Error {
-    custom(StatusCode::BAD_REQUEST, "InvalidIdentityToken", why.into())
+fn invalid_identity_token_error(why: impl Into<String>) -> S3Error {
+    custom_s3_error(StatusCode::BAD_REQUEST, "InvalidIdentityToken", why.into())
 }
 
-async fn token_for(gateway: &Gateway, login: &Login, end: u64) -> S3Result<Token> {
+async fn token_for_login(gateway: &Gateway, login: &Login, end: u64) -> S3Result<Token> {
     let cluster = gateway.fs().await?.cluster();
-    let reply = cluster.admin(AdminCall::Users, TIMEOUT).await.map_err(from_client_error)?;
+    let reply =
+        cluster.admin(AdminCall::Users, LOGIN_STEP_TIMEOUT).await.map_err(from_client_error)?;
     let users = if let AdminReply::Users(users) = reply { users } else { Vec::new() };
     let user = users.into_iter().find(|user| user.logins.contains(login));
     let why = || s3_error!(AccessDenied, "no user has this login: `ebb user add NAME --login`");
@@ -98,13 +103,15 @@ async fn token_for(gateway: &Gateway, login: &Login, end: u64) -> S3Result<Token
     token.narrow(Caveat::Until(end)).map_err(S3Error::internal_error)
 }
 
-async fn credentials(
+async fn exchange_jwt_for_token(
     gateway: &Gateway,
     request: hyper::Request<Incoming>,
     proved: &mut Option<Login>,
 ) -> S3Result<(Token, String)> {
     let (head, body) = request.into_parts();
-    let body = tokio::time::timeout(TIMEOUT, Limited::new(body, BODY_BYTES_MAX).collect()).await;
+    let body =
+        tokio::time::timeout(LOGIN_STEP_TIMEOUT, Limited::new(body, BODY_BYTES_MAX).collect())
+            .await;
     let body = body.ok().and_then(Result::ok).ok_or_else(|| s3_error!(IncompleteBody))?.to_bytes();
     let query = head.uri.query().unwrap_or_default().as_bytes();
     let field = |wanted: &str| {
@@ -121,23 +128,23 @@ async fn credentials(
         ));
     }
     let jwt = field("WebIdentityToken").unwrap_or_default();
-    let (login, end) = gateway.issuers.check(jwt.trim()).map_err(invalid)?;
+    let (login, end) = gateway.issuers.check(jwt.trim()).map_err(invalid_identity_token_error)?;
     let wanted = field("DurationSeconds").and_then(|text| text.parse().ok()).unwrap_or(u64::MAX);
     let end = end.min(now_s().saturating_add(wanted));
     let time =
         i64::try_from(end).ok().and_then(|s| time::OffsetDateTime::from_unix_timestamp(s).ok());
     let time = time.and_then(|time| time.format(&Rfc3339).ok());
-    let time = time.ok_or_else(|| invalid("its end is no time"))?;
-    Ok((token_for(gateway, proved.insert(login), end).await?, time))
+    let time = time.ok_or_else(|| invalid_identity_token_error("its end is no time"))?;
+    Ok((token_for_login(gateway, proved.insert(login), end).await?, time))
 }
 
-pub(crate) async fn answer(
+pub(crate) async fn handle_sts_request(
     gateway: &Gateway,
     request: hyper::Request<Incoming>,
     from: Option<SocketAddr>,
 ) -> HttpResponse {
     let mut login = None;
-    let made = credentials(gateway, request, &mut login).await;
+    let made = exchange_jwt_for_token(gateway, request, &mut login).await;
     let user = made.as_ref().map_or("", |(token, _)| &token.claims().user);
     let result = made.as_ref().map_or_else(|e| e.code().as_str(), |_| "ok");
     let from = from.map(|from| from.to_string());

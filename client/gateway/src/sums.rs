@@ -9,7 +9,7 @@ use s3s::crypto::{Checksum as _, Sha1, Sha256};
 use s3s::{S3Result, s3_error};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Algorithm {
+pub(crate) enum ChecksumAlgorithm {
     Crc32,
     Crc32c,
     Crc64Nvme,
@@ -17,7 +17,7 @@ pub(crate) enum Algorithm {
     Sha256,
 }
 
-impl Algorithm {
+impl ChecksumAlgorithm {
     const ALL: [Self; 5] = [Self::Crc32, Self::Crc32c, Self::Crc64Nvme, Self::Sha1, Self::Sha256];
 
     pub(crate) fn header(self) -> &'static str {
@@ -72,7 +72,7 @@ impl Algorithm {
     }
 }
 
-pub(crate) struct Hasher(Algorithm, HashState);
+pub(crate) struct Hasher(ChecksumAlgorithm, HashState);
 
 enum HashState {
     Crc(Box<crc_fast::Digest>, usize),
@@ -81,10 +81,10 @@ enum HashState {
 }
 
 impl Hasher {
-    pub(crate) fn new(algorithm: Algorithm) -> Self {
+    pub(crate) fn new(algorithm: ChecksumAlgorithm) -> Self {
         let state = match algorithm.crc() {
             Some((crc, bytes)) => HashState::Crc(Box::new(crc_fast::Digest::new(crc)), bytes),
-            None if algorithm == Algorithm::Sha1 => HashState::Sha1(Box::default()),
+            None if algorithm == ChecksumAlgorithm::Sha1 => HashState::Sha1(Box::default()),
             None => HashState::Sha256(Box::default()),
         };
         Self(algorithm, state)
@@ -112,7 +112,7 @@ impl Hasher {
 /// of parts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ObjectChecksum {
-    pub(crate) algorithm: Algorithm,
+    pub(crate) algorithm: ChecksumAlgorithm,
     pub(crate) text: String,
 }
 
@@ -120,7 +120,7 @@ impl ObjectChecksum {
     /// The checksum of an object, from the checksums and sizes of its parts. With `is_full_object`
     /// and a CRC, the result is the checksum of all bytes. Otherwise it is a composite checksum.
     pub(crate) fn of_parts(
-        algorithm: Algorithm,
+        algorithm: ChecksumAlgorithm,
         is_full_object: bool,
         parts: &[(&ObjectChecksum, u64)],
     ) -> Self {
@@ -151,7 +151,7 @@ impl ObjectChecksum {
 
     pub(crate) fn of_record(record: &str) -> Option<Self> {
         let (name, text) = record.split_once('.')?;
-        Some(Self { algorithm: Algorithm::of_name(name).ok()?, text: text.to_owned() })
+        Some(Self { algorithm: ChecksumAlgorithm::of_name(name).ok()?, text: text.to_owned() })
     }
 }
 
@@ -160,18 +160,18 @@ impl ObjectChecksum {
 macro_rules! field {
     ($of:expr, $algorithm:expr) => {
         match $algorithm {
-            $crate::sums::Algorithm::Crc32 => &mut $of.checksum_crc32,
-            $crate::sums::Algorithm::Crc32c => &mut $of.checksum_crc32c,
-            $crate::sums::Algorithm::Crc64Nvme => &mut $of.checksum_crc64nvme,
-            $crate::sums::Algorithm::Sha1 => &mut $of.checksum_sha1,
-            $crate::sums::Algorithm::Sha256 => &mut $of.checksum_sha256,
+            $crate::sums::ChecksumAlgorithm::Crc32 => &mut $of.checksum_crc32,
+            $crate::sums::ChecksumAlgorithm::Crc32c => &mut $of.checksum_crc32c,
+            $crate::sums::ChecksumAlgorithm::Crc64Nvme => &mut $of.checksum_crc64nvme,
+            $crate::sums::ChecksumAlgorithm::Sha1 => &mut $of.checksum_sha1,
+            $crate::sums::ChecksumAlgorithm::Sha256 => &mut $of.checksum_sha256,
         }
     };
 }
 
 /// Returns `$value`, a reply type of the S3 library s3s, with the matching `checksum_*` field set
 /// to `$sum`, if `$sum` is `Some`.
-macro_rules! with_sum {
+macro_rules! with_checksum {
     ($value:expr, $sum:expr) => {{
         let mut value = $value;
         if let Some(sum) = $sum {
@@ -181,13 +181,13 @@ macro_rules! with_sum {
     }};
 }
 
-pub(crate) use {field, with_sum};
+pub(crate) use {field, with_checksum};
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn sum(algorithm: Algorithm, bytes: &[u8]) -> ObjectChecksum {
+    fn sum(algorithm: ChecksumAlgorithm, bytes: &[u8]) -> ObjectChecksum {
         let mut hasher = Hasher::new(algorithm);
         hasher.update(bytes);
         hasher.finish()
@@ -197,7 +197,7 @@ mod tests {
     fn the_crcs_of_parts_give_that_of_their_bytes() {
         // The check values of the catalogue of CRCs.
         let crcs = ["cbf43926", "e3069283", "ae8b14860a799888"];
-        for (algorithm, check) in Algorithm::ALL.into_iter().zip(crcs) {
+        for (algorithm, check) in ChecksumAlgorithm::ALL.into_iter().zip(crcs) {
             let whole = sum(algorithm, b"123456789");
             assert_eq!(hex::encode(BASE64.decode(&whole.text).expect("base64")), check);
             let [a, b, none] = [&b"12"[..], b"3456789", b""].map(|part| sum(algorithm, part));

@@ -2,7 +2,9 @@
 //! removes the parent folders that object keys need (R127). Symbolic links are never followed.
 
 use crate::access::{Caller, Right};
-use crate::error::{contended, from_client_error, is_not_found, key_conflict};
+use crate::error::{
+    file_folder_conflict_error, from_client_error, is_not_found, too_many_conflicts_error,
+};
 use crate::front::RequestContext;
 use crate::keys::Path;
 use crate::server::Gateway;
@@ -14,18 +16,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum number of attempts of an operation that can conflict with concurrent requests.
-pub(crate) const ATTEMPTS: u32 = 32;
+pub(crate) const CONFLICT_ATTEMPTS_MAX: u32 = 32;
 
 /// Sleeps before each attempt but the first, because the change that caused the conflict may not
 /// have reached this gateway's metadata cache yet.
-pub(crate) async fn pause(attempt: u32) {
+pub(crate) async fn pause_before_retry(attempt: u32) {
     if attempt > 0 {
         tokio::time::sleep(Duration::from_millis(attempt.into())).await;
     }
 }
 
 /// The mode and owner of a new file or folder, which it inherits from its parent `dir`.
-pub(crate) fn owner_in(dir: &Attr, kind: FileKind) -> (u32, Owner) {
+pub(crate) fn inherited_mode_and_owner(dir: &Attr, kind: FileKind) -> (u32, Owner) {
     let mode = dir.mode & if kind == FileKind::Directory { 0o777 } else { 0o666 };
     (mode, Owner { uid: dir.uid, gid: dir.gid })
 }
@@ -55,19 +57,19 @@ impl Drop for OpenFile {
 }
 
 /// The result of resolving a path's folders, as far as they exist.
-pub(crate) struct Folders {
+pub(crate) struct ResolvedFolders {
     /// The deepest folder that exists.
     pub(crate) dir: Attr,
     /// The inodes of the ancestors of `dir`, beginning with the root directory.
-    pub(crate) above: Vec<InodeId>,
+    pub(crate) ancestor_inodes: Vec<InodeId>,
     /// Whether resolution stopped at a path component that exists, but is not a folder.
-    pub(crate) is_blocked: bool,
+    pub(crate) is_blocked_by_file: bool,
 }
 
 /// The cluster's file system, with the caller and context of one request. All handlers are methods
 /// of this type.
 #[derive(Clone)]
-pub(crate) struct Tree {
+pub(crate) struct CallerFileSystem {
     pub(crate) gateway: Arc<Gateway>,
     pub(crate) fs: FileSystem,
     pub(crate) caller: Caller,
@@ -75,7 +77,7 @@ pub(crate) struct Tree {
     pub(crate) context: RequestContext,
 }
 
-impl Tree {
+impl CallerFileSystem {
     pub(crate) async fn of<T: Sync>(
         gateway: &Arc<Gateway>,
         request: &S3Request<T>,
@@ -90,14 +92,14 @@ impl Tree {
     }
 
     pub(crate) async fn lookup(&self, dir: InodeId, name: &[u8]) -> S3Result<Option<Attr>> {
-        match self.limited_call(self.fs.lookup(dir, name)).await {
+        match self.call_within_user_limit(self.fs.lookup(dir, name)).await {
             Err(e) if is_not_found(&e) => Ok(None),
             found => found.map(Some).map_err(from_client_error),
         }
     }
 
     pub(crate) async fn getattr(&self, inode: InodeId) -> ebb_client::Result<Attr> {
-        self.limited_call(self.fs.getattr(inode)).await
+        self.call_within_user_limit(self.fs.getattr(inode)).await
     }
 
     /// Writes `piece` to `file` at the offset `at`, after checking that the caller still has the
@@ -115,22 +117,24 @@ impl Tree {
     /// Resolves the folders of the path `names` from the root directory, as far as they exist. The
     /// caller needs `right` at that path, and in the deepest folder that exists. Fails with
     /// `NoSuchBucket` unless the first `bucket_depth` components exist.
-    pub(crate) async fn folders(
+    pub(crate) async fn resolve_folders(
         &self,
         names: &[String],
         bucket_depth: usize,
         right: Right,
-    ) -> S3Result<Folders> {
+    ) -> S3Result<ResolvedFolders> {
         self.caller.check_right_at(names, right)?;
-        let (mut at, mut above, mut is_blocked) = (None::<Attr>, Vec::new(), false);
+        let (mut at, mut ancestor_inodes, mut is_blocked_by_file) =
+            (None::<Attr>, Vec::new(), false);
         for name in names {
             let parent = at.as_ref().map_or(InodeId::ROOT, |dir| dir.inode);
             let found = self.lookup(parent, name.as_bytes()).await?;
-            is_blocked = found.as_ref().is_some_and(|attr| attr.kind != FileKind::Directory);
-            if is_blocked || found.is_none() {
+            is_blocked_by_file =
+                found.as_ref().is_some_and(|attr| attr.kind != FileKind::Directory);
+            if is_blocked_by_file || found.is_none() {
                 break;
             }
-            above.push(parent);
+            ancestor_inodes.push(parent);
             at = found;
         }
         let dir = match at {
@@ -138,10 +142,10 @@ impl Tree {
             None => self.getattr(InodeId::ROOT).await.map_err(from_client_error)?,
         };
         self.caller.check_right(&dir, right)?;
-        if above.len() < bucket_depth {
+        if ancestor_inodes.len() < bucket_depth {
             return Err(s3_error!(NoSuchBucket, "no top-level folder has this name"));
         }
-        Ok(Folders { dir, above, is_blocked })
+        Ok(ResolvedFolders { dir, ancestor_inodes, is_blocked_by_file })
     }
 
     /// Resolves an object's path. Returns its parent folders as far as they exist, and the object's
@@ -150,12 +154,12 @@ impl Tree {
         &self,
         path: &Path,
         right: Right,
-    ) -> S3Result<(Folders, Option<Attr>)> {
+    ) -> S3Result<(ResolvedFolders, Option<Attr>)> {
         let (dirs, name) = path.split();
-        let names = if path.is_marker { &path.names } else { dirs };
-        let folders = self.folders(names, path.bucket_depth, right).await?;
-        let found = match path.is_marker {
-            _ if folders.above.len() < names.len() => None,
+        let names = if path.is_folder_marker { &path.names } else { dirs };
+        let folders = self.resolve_folders(names, path.bucket_depth, right).await?;
+        let found = match path.is_folder_marker {
+            _ if folders.ancestor_inodes.len() < names.len() => None,
             true => Some(folders.dir.clone()).filter(|dir| !dir.is_implied),
             false => {
                 let found = self.lookup(folders.dir.inode, name).await?;
@@ -173,17 +177,17 @@ impl Tree {
         dirs: &[String],
         bucket_depth: usize,
     ) -> S3Result<Attr> {
-        'again: for attempt in 0..ATTEMPTS {
-            pause(attempt).await;
-            let Folders { mut dir, above, is_blocked } =
-                self.folders(dirs, bucket_depth, Right::Write).await?;
-            if is_blocked {
-                return Err(key_conflict());
+        'again: for attempt in 0..CONFLICT_ATTEMPTS_MAX {
+            pause_before_retry(attempt).await;
+            let ResolvedFolders { mut dir, ancestor_inodes, is_blocked_by_file } =
+                self.resolve_folders(dirs, bucket_depth, Right::Write).await?;
+            if is_blocked_by_file {
+                return Err(file_folder_conflict_error());
             }
-            for name in &dirs[above.len()..] {
-                let (mode, owner) = owner_in(&dir, FileKind::Directory);
+            for name in &dirs[ancestor_inodes.len()..] {
+                let (mode, owner) = inherited_mode_and_owner(&dir, FileKind::Directory);
                 let implied = self.fs.imply(dir.inode, name.as_bytes(), mode, owner);
-                dir = match self.limited_call(implied).await {
+                dir = match self.call_within_user_limit(implied).await {
                     Ok(made) => made,
                     Err(ClientError::Fs(FsError::Exists)) => continue 'again,
                     Err(e) if is_not_found(&e) => continue 'again,
@@ -192,28 +196,35 @@ impl Tree {
             }
             return Ok(dir);
         }
-        Err(contended())
+        Err(too_many_conflicts_error())
     }
 
     /// Removes the parent folders of `path` that are empty and have no marker object (`folder/`),
     /// the deepest first. The bucket's top folder stays.
-    pub(crate) async fn prune(&self, path: &Path) {
+    pub(crate) async fn remove_empty_parent_folders(&self, path: &Path) {
         let (dirs, _) = path.split();
-        let Ok(Folders { dir, mut above, .. }) = self.folders(dirs, 0, Right::Write).await else {
+        let Ok(ResolvedFolders { dir, mut ancestor_inodes, .. }) =
+            self.resolve_folders(dirs, 0, Right::Write).await
+        else {
             return;
         };
         let mut inode = dir.inode;
-        while let Some(parent) = above.pop().filter(|_| above.len() >= path.bucket_depth) {
+        while let Some(parent) =
+            ancestor_inodes.pop().filter(|_| ancestor_inodes.len() >= path.bucket_depth)
+        {
             let Ok(dir) = self.getattr(inode).await else { return };
             if !dir.is_implied || self.caller.check_right(&dir, Right::Write).is_err() {
                 return;
             }
             // Check that the folder is empty before trying to delete it. A failed delete would cost
             // a Raft log entry for each DELETE but the folder's last.
-            let first = self.limited_call(self.fs.read_names(inode, b"", 1)).await;
-            let name = dirs[above.len()].as_bytes();
+            let first = self.call_within_user_limit(self.fs.read_names(inode, b"", 1)).await;
+            let name = dirs[ancestor_inodes.len()].as_bytes();
             if !first.is_ok_and(|(entries, _)| entries.is_empty())
-                || self.limited_call(self.fs.delete(parent, name, Deleted::Implied)).await.is_err()
+                || self
+                    .call_within_user_limit(self.fs.delete(parent, name, Deleted::Implied))
+                    .await
+                    .is_err()
             {
                 return;
             }

@@ -8,7 +8,7 @@
 
 use crate::peers;
 use crate::server::Gateway;
-use crate::uploads::Target;
+use crate::uploads::UploadTarget;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
 use http_body_util::{BodyExt, Empty};
@@ -19,26 +19,26 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 /// Maximum number of multipart uploads that one gateway returns to another in one reply.
-pub(crate) const PAGE_UPLOADS: usize = 256;
+pub(crate) const UPLOADS_PER_PAGE_MAX: usize = 256;
 /// Maximum number of other gateways that one listing queries concurrently.
-const ASKED_MAX: usize = 4;
+const CONCURRENT_PEER_QUERIES_MAX: usize = 4;
 /// Timeout for another gateway to return a page of its multipart uploads.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The HTTP header in which a gateway sends the MAC of the URL's query, which authenticates the
 /// request to another gateway.
 const MAC_HEADER: &str = "x-ebb-uploads";
-const PURPOSE: &[u8] = b"ebb-gateway-list-uploads";
+const UPLOAD_LIST_MAC_CONTEXT: &[u8] = b"ebb-gateway-list-uploads";
 
 /// An upload in a listing. Uploads are ordered by key, and then by id.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(crate) struct Listed {
+pub(crate) struct ListedUpload {
     pub(crate) key: String,
     pub(crate) id: String,
     pub(crate) begun: SystemTime,
 }
 
 /// A request to one gateway for the next page of a user's multipart uploads.
-pub(crate) struct PageRequest {
+pub(crate) struct UploadPageRequest {
     pub(crate) user: String,
     pub(crate) bucket: String,
     pub(crate) prefix: String,
@@ -46,8 +46,8 @@ pub(crate) struct PageRequest {
     pub(crate) after_id: String,
 }
 
-impl PageRequest {
-    pub(crate) fn matches(&self, target: &Target, id: &str) -> bool {
+impl UploadPageRequest {
+    pub(crate) fn matches(&self, target: &UploadTarget, id: &str) -> bool {
         *target.user == self.user
             && target.bucket == self.bucket
             && target.key.starts_with(&self.prefix)
@@ -73,18 +73,28 @@ impl PageRequest {
 
 /// Answers another gateway's request for a page of this gateway's multipart uploads. Returns `None`
 /// if `request` is no such request, or its MAC is invalid.
-pub(crate) fn answer<B>(gateway: &Gateway, request: &hyper::Request<B>) -> Option<HttpResponse> {
+pub(crate) fn answer_peer_page_request<B>(
+    gateway: &Gateway,
+    request: &hyper::Request<B>,
+) -> Option<HttpResponse> {
     let mac = hex::decode(request.headers().get(MAC_HEADER)?).ok()?;
     let query = request.uri().query()?;
-    gateway.key.verify(&[PURPOSE, query.as_bytes()], &mac.try_into().ok()?).then_some(())?;
-    let page = gateway.uploads.list(&PageRequest::of_query(query)?);
+    gateway
+        .key
+        .verify(&[UPLOAD_LIST_MAC_CONTEXT, query.as_bytes()], &mac.try_into().ok()?)
+        .then_some(())?;
+    let page = gateway.uploads.list(&UploadPageRequest::of_query(query)?);
     Some(HttpResponse::new(Body::from(serde_json::to_vec(&page).ok()?)))
 }
 
 /// Fetches a page of multipart uploads from the gateway at `peer`.
-async fn ask(gateway: &Gateway, peer: SocketAddr, query: &str) -> S3Result<Vec<Listed>> {
+async fn fetch_page_from_peer(
+    gateway: &Gateway,
+    peer: SocketAddr,
+    query: &str,
+) -> S3Result<Vec<ListedUpload>> {
     let page = async {
-        let mac = hex::encode(gateway.key.sign(&[PURPOSE, query.as_bytes()]));
+        let mac = hex::encode(gateway.key.sign(&[UPLOAD_LIST_MAC_CONTEXT, query.as_bytes()]));
         let request = hyper::Request::get(format!("/?{query}")).header(MAC_HEADER, mac);
         let request = request.body(Empty::<Bytes>::new()).map_err(Error::other)?;
         let reply = peers::send(&gateway.key, peer, request).await?;
@@ -101,26 +111,26 @@ async fn ask(gateway: &Gateway, peer: SocketAddr, query: &str) -> S3Result<Vec<L
 }
 
 /// A cursor over the matching multipart uploads of all gateways, ordered by key and then by id.
-pub(crate) struct AllUploads<'a> {
+pub(crate) struct MergedUploadCursor<'a> {
     gateway: &'a Gateway,
     peers: Vec<SocketAddr>,
     /// The request for the next page. `None`: `page` is the last page.
-    request: Option<PageRequest>,
-    page: std::vec::IntoIter<Listed>,
+    request: Option<UploadPageRequest>,
+    page: std::vec::IntoIter<ListedUpload>,
 }
 
-impl<'a> AllUploads<'a> {
-    pub(crate) async fn new(gateway: &'a Gateway, request: PageRequest) -> S3Result<Self> {
-        let peers = peers::others(gateway).await?.into_iter().collect();
+impl<'a> MergedUploadCursor<'a> {
+    pub(crate) async fn new(gateway: &'a Gateway, request: UploadPageRequest) -> S3Result<Self> {
+        let peers = peers::other_gateway_addresses(gateway).await?.into_iter().collect();
         Ok(Self { gateway, peers, request: Some(request), page: Default::default() })
     }
 
-    pub(crate) async fn next(&mut self) -> S3Result<Option<Listed>> {
+    pub(crate) async fn next(&mut self) -> S3Result<Option<ListedUpload>> {
         if self.page.as_slice().is_empty()
             && let Some(request) = self.request.take()
         {
             let page = self.merged_page(&request).await?;
-            self.request = page.get(PAGE_UPLOADS - 1).map(|last| PageRequest {
+            self.request = page.get(UPLOADS_PER_PAGE_MAX - 1).map(|last| UploadPageRequest {
                 after_key: last.key.clone(),
                 after_id: last.id.clone(),
                 ..request
@@ -133,16 +143,18 @@ impl<'a> AllUploads<'a> {
     /// Fetches the next page of uploads from every gateway, and merges them into one page. One page
     /// from each gateway is enough, because the first N uploads overall are among the first N of
     /// their own gateways.
-    async fn merged_page(&self, request: &PageRequest) -> S3Result<Vec<Listed>> {
+    async fn merged_page(&self, request: &UploadPageRequest) -> S3Result<Vec<ListedUpload>> {
         let (mut merged, query) = (self.gateway.uploads.list(request), request.to_query());
-        let asks = Vec::from_iter(self.peers.iter().map(|peer| ask(self.gateway, *peer, &query)));
-        let mut pages = futures::stream::iter(asks).buffer_unordered(ASKED_MAX);
+        let asks = Vec::from_iter(
+            self.peers.iter().map(|peer| fetch_page_from_peer(self.gateway, *peer, &query)),
+        );
+        let mut pages = futures::stream::iter(asks).buffer_unordered(CONCURRENT_PEER_QUERIES_MAX);
         while let Some(page) = pages.try_next().await? {
             merged.extend(page);
             merged.sort();
             // Remove duplicates, because one gateway may have been asked under two addresses.
             merged.dedup();
-            merged.truncate(PAGE_UPLOADS);
+            merged.truncate(UPLOADS_PER_PAGE_MAX);
         }
         Ok(merged)
     }
@@ -161,9 +173,9 @@ mod tests {
         let gateway = Gateway::new(&config, key.clone(), address, address).expect("a gateway");
         let query = |user| format!("user={user}&bucket=b&prefix=&key=&id=");
         let is_answered = |signer: &ClusterKey, user| {
-            let mac = hex::encode(signer.sign(&[PURPOSE, query("ada").as_bytes()]));
+            let mac = hex::encode(signer.sign(&[UPLOAD_LIST_MAC_CONTEXT, query("ada").as_bytes()]));
             let request = hyper::Request::get(format!("/?{}", query(user))).header(MAC_HEADER, mac);
-            answer(&gateway, &request.body(()).expect("a request")).is_some()
+            answer_peer_page_request(&gateway, &request.body(()).expect("a request")).is_some()
         };
         assert!(is_answered(&key, "ada"));
         assert!(!is_answered(&key, "bob") && !is_answered(&ClusterKey::new([2; 32]), "ada"));

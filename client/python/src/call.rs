@@ -3,8 +3,8 @@
 //! (`start`).
 
 use crate::failure::{Failure, Result};
-use crate::process::{Process, ProcessLocal, lock, stop_if_terminating};
-use crate::raw::HeldBuffers;
+use crate::process::{Process, ProcessLocal, lock, park_thread_if_terminating};
+use crate::raw::KeptAliveBuffers;
 use ebbtide::{Bytes, Kind, Meta};
 use futures::future::{BoxFuture, FutureExt};
 use nix::sys::eventfd::{EfdFlags, EventFd};
@@ -20,19 +20,19 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 /// A waiting thread checks for signals, and shows progress, at this interval.
-const TICK: Duration = Duration::from_millis(100);
+const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum size in bytes of a result that is copied while holding the GIL. The GIL is released to
 /// copy a larger result.
 const COPY_WITH_GIL_BYTES_MAX: usize = 256 << 10;
 
 /// A result that becomes a Python object once a thread has the GIL.
-pub(crate) trait Output: Send + 'static {
+pub(crate) trait IntoPythonResult: Send + 'static {
     fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>>;
 }
 
 macro_rules! plain_outputs {
     ($($type:ty),*) => {$(
-        impl Output for $type {
+        impl IntoPythonResult for $type {
             fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
                 (*self).into_py_any(py)
             }
@@ -41,18 +41,18 @@ macro_rules! plain_outputs {
 }
 plain_outputs!(u64, String, crate::file::Reader, crate::file::Writer);
 
-impl Output for () {
+impl IntoPythonResult for () {
     fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
         Ok(py.None())
     }
 }
 
-impl Output for Bytes {
+impl IntoPythonResult for Bytes {
     fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
         if self.len() <= COPY_WITH_GIL_BYTES_MAX {
             return PyBytes::new(py, &self).into_py_any(py);
         }
-        let mut buffers = HeldBuffers::default();
+        let mut buffers = KeptAliveBuffers::default();
         let (bytes, mut sink) = buffers.bytes(py, self.len() as u64)?;
         py.detach(move || sink.push(&self));
         Ok(bytes.into_any())
@@ -60,7 +60,7 @@ impl Output for Bytes {
 }
 
 /// Converts file metadata to a tuple with the fields of the Python class `ebbtide.Meta`.
-impl Output for Meta {
+impl IntoPythonResult for Meta {
     fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let kind = match self.kind {
             Kind::File => pyo3::intern!(py, "file"),
@@ -75,7 +75,7 @@ impl Output for Meta {
     }
 }
 
-impl<T: Output> Output for Vec<T> {
+impl<T: IntoPythonResult> IntoPythonResult for Vec<T> {
     fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let list = PyList::empty(py);
         for item in *self {
@@ -86,7 +86,7 @@ impl<T: Output> Output for Vec<T> {
 }
 
 /// Converts a result to its value, or to an exception object that is returned and not raised.
-impl<T: Output> Output for Result<T> {
+impl<T: IntoPythonResult> IntoPythonResult for Result<T> {
     fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
         match *self {
             Ok(value) => Box::new(value).object(py),
@@ -95,15 +95,15 @@ impl<T: Output> Output for Result<T> {
     }
 }
 
-impl Output for Box<dyn Output> {
+impl IntoPythonResult for Box<dyn IntoPythonResult> {
     fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
         (*self).object(py)
     }
 }
 
 enum CallState {
-    Running(BoxFuture<'static, Result<Box<dyn Output>>>),
-    Done(Result<Box<dyn Output>>),
+    Running(BoxFuture<'static, Result<Box<dyn IntoPythonResult>>>),
+    Done(Result<Box<dyn IntoPythonResult>>),
     /// The call was cancelled, or its result was taken.
     Empty,
 }
@@ -119,9 +119,9 @@ impl CallState {
     }
 }
 
-struct Unpark(std::thread::Thread);
+struct ThreadUnparker(std::thread::Thread);
 
-impl Wake for Unpark {
+impl Wake for ThreadUnparker {
     fn wake(self: Arc<Self>) {
         self.0.unpark();
     }
@@ -142,23 +142,28 @@ pub(crate) struct Call {
     transferred: Option<ByteCounter>,
     /// The Python `bytes` object that a read fills, and then returns as its result.
     result_bytes: Option<Py<PyBytes>>,
-    _buffers: HeldBuffers,
+    _buffers: KeptAliveBuffers,
 }
 
 impl Call {
-    pub(crate) fn new<T: Output>(
+    pub(crate) fn new<T: IntoPythonResult>(
         process: &'static Process,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Self {
-        let work = work.map(|result| result.map(|value| Box::new(value) as Box<dyn Output>));
+        let work =
+            work.map(|result| result.map(|value| Box::new(value) as Box<dyn IntoPythonResult>));
         let state = ProcessLocal::new(Arc::new(Mutex::new(CallState::Running(work.boxed()))));
-        let (task, buffers) = (Mutex::default(), HeldBuffers::default());
+        let (task, buffers) = (Mutex::default(), KeptAliveBuffers::default());
         Self { process, state, task, transferred: None, result_bytes: None, _buffers: buffers }
     }
 
     /// Keeps `buffers` alive for as long as the call, whose future uses their memory. The future
     /// counts its bytes in `transferred`.
-    pub(crate) fn with_buffers(mut self, buffers: HeldBuffers, transferred: ByteCounter) -> Self {
+    pub(crate) fn with_buffers(
+        mut self,
+        buffers: KeptAliveBuffers,
+        transferred: ByteCounter,
+    ) -> Self {
         (self._buffers, self.transferred) = (buffers, Some(transferred));
         self
     }
@@ -174,15 +179,17 @@ impl Call {
         self.state.get().ok_or_else(forked)
     }
 
-    /// Polls the call's future on this thread for at most one [`TICK`]. Returns whether the call
-    /// has ended. The thread parks with a timeout, because a tokio timer would also wake a thread
-    /// of the runtime.
-    fn poll_for_a_tick(&self, state: &Mutex<CallState>) -> bool {
+    /// Polls the call's future on this thread for at most one [`SIGNAL_CHECK_INTERVAL`]. Returns
+    /// whether the call has ended. The thread parks with a timeout, because a tokio timer would
+    /// also wake a thread of the runtime.
+    fn poll_until_next_signal_check(&self, state: &Mutex<CallState>) -> bool {
         let _runtime = self.process.runtime().enter();
-        let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+        let waker = Waker::from(Arc::new(ThreadUnparker(std::thread::current())));
         let begun = Instant::now();
         while lock(state).poll(&mut Context::from_waker(&waker)).is_pending() {
-            let Some(left) = TICK.checked_sub(begun.elapsed()) else { return false };
+            let Some(left) = SIGNAL_CHECK_INTERVAL.checked_sub(begun.elapsed()) else {
+                return false;
+            };
             std::thread::park_timeout(left);
         }
         true
@@ -196,10 +203,10 @@ impl Call {
     /// `tick` or from a signal handler cancels the call.
     #[pyo3(signature = (tick=None))]
     fn wait(&self, py: Python<'_>, tick: Option<&Bound<'_, PyAny>>) -> PyResult<Py<PyAny>> {
-        stop_if_terminating(py);
+        park_thread_if_terminating(py);
         loop {
             let state = self.state()?;
-            if py.detach(|| self.poll_for_a_tick(state)) {
+            if py.detach(|| self.poll_until_next_signal_check(state)) {
                 return self.result(py);
             }
             let ticked = py.check_signals();
@@ -215,11 +222,11 @@ impl Call {
     /// Starts the call on the tokio runtime. When the call ends, `number` is added to `notifier`,
     /// whose descriptor becomes readable.
     fn start(&self, py: Python<'_>, notifier: &Notifier, number: u64) -> PyResult<()> {
-        stop_if_terminating(py);
+        park_thread_if_terminating(py);
         let (state, notifier) = (Arc::clone(self.state()?), notifier.get()?);
         let task = self.process.runtime().spawn(async move {
             std::future::poll_fn(|cx| lock(&state).poll(cx)).await;
-            lock(&notifier.ended).push(number);
+            lock(&notifier.ended_call_numbers).push(number);
             // Ignore the error: the write fails only if the eventfd's counter is full, and then the
             // eventfd is readable anyway.
             let _ = notifier.fd.write(1);
@@ -231,7 +238,7 @@ impl Call {
     /// Takes the result of a call that has ended. Fails if the call is still running, was
     /// cancelled, or its result was already taken.
     fn result(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        stop_if_terminating(py);
+        park_thread_if_terminating(py);
         let mut state = lock(self.state()?);
         let result = match std::mem::replace(&mut *state, CallState::Empty) {
             CallState::Done(result) => result,
@@ -243,7 +250,7 @@ impl Call {
         drop(state);
         match (result?, &self.result_bytes) {
             (_, Some(bytes)) => {
-                crate::raw::filled_part(bytes.bind(py).clone(), self.transferred() as usize)
+                crate::raw::truncate_to_filled(bytes.bind(py).clone(), self.transferred() as usize)
                     .into_py_any(py)
             }
             (output, None) => output.object(py),
@@ -282,7 +289,7 @@ struct NotifierState {
     fd: EventFd,
     /// The numbers that Python passed to `Call::start`, for the calls that have ended since the
     /// last `take`.
-    ended: Mutex<Vec<u64>>,
+    ended_call_numbers: Mutex<Vec<u64>>,
 }
 
 /// An eventfd that becomes readable when calls have ended. An asyncio event loop watches the
@@ -303,7 +310,10 @@ impl Notifier {
     fn new() -> PyResult<Self> {
         let fd = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK);
         let fd = fd.map_err(std::io::Error::from)?;
-        Ok(Self(ProcessLocal::new(Arc::new(NotifierState { fd, ended: Mutex::default() }))))
+        Ok(Self(ProcessLocal::new(Arc::new(NotifierState {
+            fd,
+            ended_call_numbers: Mutex::default(),
+        }))))
     }
 
     fn fileno(&self) -> PyResult<i32> {
@@ -315,6 +325,6 @@ impl Notifier {
         let notifier = self.get()?;
         // Resets the eventfd. EAGAIN is harmless: no call has signalled since the last `take`.
         let _ = notifier.fd.read();
-        Ok(std::mem::take(&mut *lock(&notifier.ended)))
+        Ok(std::mem::take(&mut *lock(&notifier.ended_call_numbers)))
     }
 }

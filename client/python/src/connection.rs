@@ -1,11 +1,11 @@
 //! A client's connection, with one method for each call of the library. Each process that uses a
 //! connection gets a session of its own, at its first call.
 
-use crate::call::{ByteCounter, Call, Output};
+use crate::call::{ByteCounter, Call, IntoPythonResult};
 use crate::failure::{Failure, Result};
-use crate::file::{Reader, Span, Writer};
+use crate::file::{Reader, SliceBounds, Writer};
 use crate::process::{Process, ProcessLocal, lock};
-use crate::raw::{HeldBuffers, Source};
+use crate::raw::{KeptAliveBuffers, PythonInputBuffer};
 use ebbtide::{Bytes, Client, Config, ErrorKind, JobHints, Put, Secret};
 use futures::future::{BoxFuture, FutureExt, Shared, join_all};
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -20,9 +20,9 @@ use std::time::Duration;
 use tokio::sync::{OnceCell, Semaphore};
 
 /// Maximum number of files, and of byte ranges, that one batch call reads or writes concurrently.
-const AT_ONCE: usize = 64;
+const CONCURRENT_TRANSFERS_MAX: usize = 64;
 /// `get` returns a range up to this size as `bytes`. For a larger range it returns the open file.
-const ONE_STEP_BYTES_MAX: u64 = 1 << 20;
+const DIRECT_GET_BYTES_MAX: u64 = 1 << 20;
 /// How long a connect waits for a cluster, unless the client's timeout is shorter.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for closing the session with the cluster. If it passes, the session is left to expire.
@@ -82,15 +82,15 @@ pub(crate) struct Session {
     client: OnceCell<Client>,
     /// Whether a put without `sync` was made, whose file may not be durable yet. If so, closing the
     /// session syncs first.
-    has_unsynced: AtomicBool,
+    has_unsynced_puts: AtomicBool,
     /// The task that closes the session, once a close has begun.
-    closing: OnceLock<Shared<BoxFuture<'static, Result<()>>>>,
+    close_task: OnceLock<Shared<BoxFuture<'static, Result<()>>>>,
 }
 
 impl Session {
     async fn client(&self) -> Result<Client> {
         let connect = async || {
-            if self.closing.get().is_some() {
+            if self.close_task.get().is_some() {
                 return Err(Failure::Os(libc::ECANCELED, "the client was closed".into()));
             }
             let timeout = self.timeout.min(CONNECT_TIMEOUT);
@@ -120,14 +120,14 @@ impl Session {
                 return Ok(());
             };
             let synced =
-                if session.has_unsynced.load(Relaxed) { client.sync().await } else { Ok(()) };
+                if session.has_unsynced_puts.load(Relaxed) { client.sync().await } else { Ok(()) };
             // Ignore a failed disconnect, which loses nothing: the sync above has already made all
             // puts durable, or has returned their error.
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, client.disconnect()).await;
             Ok(synced?)
         };
         let task = || tokio::spawn(close).map(|ended| ended.unwrap_or(Err(Failure::Panic)));
-        self.closing.get_or_init(|| task().boxed().shared()).clone().await
+        self.close_task.get_or_init(|| task().boxed().shared()).clone().await
     }
 }
 
@@ -148,22 +148,22 @@ impl Connection {
         let process = Process::get(py)?;
         let mut slot = lock(&self.session);
         let current = slot.as_ref().and_then(ProcessLocal::get);
-        if let Some(session) = current.filter(|session| session.closing.get().is_none()) {
+        if let Some(session) = current.filter(|session| session.close_task.get().is_none()) {
             return Ok((process, Arc::clone(session)));
         }
         let session = Arc::new(Session {
             config: self.config.clone().label(format!("Python, pid {}", std::process::id())),
             timeout: self.timeout,
             client: OnceCell::new(),
-            has_unsynced: AtomicBool::new(false),
-            closing: OnceLock::new(),
+            has_unsynced_puts: AtomicBool::new(false),
+            close_task: OnceLock::new(),
         });
-        process.add(&session);
+        process.register_session(&session);
         *slot = Some(ProcessLocal::new(Arc::clone(&session)));
         Ok((process, session))
     }
 
-    fn call<T: Output, F: Future<Output = Result<T>> + Send>(
+    fn call<T: IntoPythonResult, F: Future<Output = Result<T>> + Send>(
         &self,
         py: Python<'_>,
         work: impl FnOnce(Client) -> F + Send + 'static,
@@ -180,7 +180,7 @@ impl Connection {
         let if_version =
             if_version.map_err(|e| PyValueError::new_err(format!("{e}: use Meta.version")))?;
         if !sync {
-            self.session(py)?.1.has_unsynced.store(true, Relaxed);
+            self.session(py)?.1.has_unsynced_puts.store(true, Relaxed);
         }
         Ok(Put { if_absent, if_version, sync })
     }
@@ -190,12 +190,12 @@ impl Connection {
 async fn get(
     client: &Client,
     path: &str,
-    span: Span,
+    span: SliceBounds,
     process: &'static Process,
-) -> Result<Box<dyn Output>> {
+) -> Result<Box<dyn IntoPythonResult>> {
     let reader = client.reader(path).await?;
-    let range = span.within(reader.meta().size);
-    if range.end - range.start > ONE_STEP_BYTES_MAX {
+    let range = span.to_byte_range(reader.meta().size);
+    if range.end - range.start > DIRECT_GET_BYTES_MAX {
         return Ok(Box::new(Reader::new(process, reader)));
     }
     Ok(Box::new(reader.read_at(range).await?))
@@ -205,20 +205,22 @@ async fn get(
 async fn get_ranges(
     client: &Client,
     path: String,
-    spans: Vec<(usize, Span)>,
+    spans: Vec<(usize, SliceBounds)>,
     reads: &Semaphore,
 ) -> Vec<(usize, Result<Bytes>)> {
     let reader = &client.reader(&path).await.map_err(Failure::from);
-    let read = async |(index, span): (usize, Span)| {
+    let read = async |(index, span): (usize, SliceBounds)| {
         let _permit = reads.acquire().await;
         let bytes = match reader {
-            Ok(reader) => reader.read_at(span.within(reader.meta().size)).await.map_err(Into::into),
+            Ok(reader) => {
+                reader.read_at(span.to_byte_range(reader.meta().size)).await.map_err(Into::into)
+            }
             Err(e) => Err(e.clone()),
         };
         (index, bytes)
     };
     let all: Vec<_> = spans.into_iter().map(read).collect();
-    stream::iter(all).buffer_unordered(AT_ONCE).collect().await
+    stream::iter(all).buffer_unordered(CONCURRENT_TRANSFERS_MAX).collect().await
 }
 
 /// The methods that Python calls. The Python class `ebbtide.Client` documents each of them.
@@ -263,11 +265,11 @@ impl Connection {
         options: PutOptions,
     ) -> PyResult<Call> {
         let options = self.prepare_put(py, options)?;
-        let (mut buffers, transferred) = (HeldBuffers::default(), ByteCounter::default());
+        let (mut buffers, transferred) = (KeptAliveBuffers::default(), ByteCounter::default());
         let parts = parts.into_iter().map(|part| buffers.source(part));
         let (parts, counter) = (parts.collect::<PyResult<Vec<_>>>()?, Arc::clone(&transferred));
         let call = self.call(py, async move |client| {
-            let parts: Vec<_> = parts.iter().map(Source::bytes).collect();
+            let parts: Vec<_> = parts.iter().map(PythonInputBuffer::bytes).collect();
             Ok(client.put_parts(&path, &parts, options, |n| counter.store(n, Relaxed)).await?)
         });
         Ok(call?.with_buffers(buffers, transferred))
@@ -275,7 +277,7 @@ impl Connection {
 
     /// Returns a call that writes several files, and then makes them all durable with one sync.
     fn put_many(&self, py: Python<'_>, files: Vec<(String, PyBuffer<u8>)>) -> PyResult<Call> {
-        let (mut buffers, transferred) = (HeldBuffers::default(), ByteCounter::default());
+        let (mut buffers, transferred) = (KeptAliveBuffers::default(), ByteCounter::default());
         let files = files.into_iter().map(|(path, data)| Ok((path, buffers.source(data)?)));
         let (files, counter) = (files.collect::<PyResult<Vec<_>>>()?, Arc::clone(&transferred));
         let call = self.call(py, async move |client| {
@@ -289,7 +291,7 @@ impl Connection {
                 }
                 Ok(())
             };
-            let putters: Vec<_> = (0..AT_ONCE / 4).map(|_| putter()).collect();
+            let putters: Vec<_> = (0..CONCURRENT_TRANSFERS_MAX / 4).map(|_| putter()).collect();
             let put: Result<()> = join_all(putters).await.into_iter().collect();
             put.and(client.sync().await.map_err(Failure::from))
         });
@@ -303,7 +305,7 @@ impl Connection {
         start: Option<i64>,
         end: Option<i64>,
     ) -> PyResult<Call> {
-        let (process, span) = (Process::get(py)?, Span(start, end));
+        let (process, span) = (Process::get(py)?, SliceBounds(start, end));
         self.call(py, async move |client| get(&client, &path, span, process).await)
     }
 
@@ -317,12 +319,12 @@ impl Connection {
         self.call(py, async move |client| {
             let mut files = BTreeMap::<_, Vec<_>>::new();
             for (index, (path, start, end)) in ranges.into_iter().enumerate() {
-                files.entry(path).or_default().push((index, Span(start, end)));
+                files.entry(path).or_default().push((index, SliceBounds(start, end)));
             }
-            let reads = Semaphore::new(AT_ONCE);
+            let reads = Semaphore::new(CONCURRENT_TRANSFERS_MAX);
             let each =
                 stream::iter(files).map(|(path, spans)| get_ranges(&client, path, spans, &reads));
-            let mut all = each.buffer_unordered(AT_ONCE).concat().await;
+            let mut all = each.buffer_unordered(CONCURRENT_TRANSFERS_MAX).concat().await;
             all.sort_unstable_by_key(|(index, _)| *index);
             Ok(all.into_iter().map(|(_, bytes)| bytes).collect::<Vec<_>>())
         })

@@ -1,10 +1,10 @@
 //! Files that are open for reading or writing. Each call takes an explicit offset; the Python code
 //! tracks the file position.
 
-use crate::call::{ByteCounter, Call, Output};
+use crate::call::{ByteCounter, Call, IntoPythonResult};
 use crate::failure::{Failure, Result};
 use crate::process::{Process, ProcessLocal};
-use crate::raw::{HeldBuffers, Sink};
+use crate::raw::{KeptAliveBuffers, PythonOutputBuffer};
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -15,10 +15,10 @@ use std::sync::atomic::Ordering::Relaxed;
 /// The start and end of a byte range, as in a Python slice: a negative value counts from the end of
 /// the file.
 #[derive(Clone, Copy)]
-pub(crate) struct Span(pub(crate) Option<i64>, pub(crate) Option<i64>);
+pub(crate) struct SliceBounds(pub(crate) Option<i64>, pub(crate) Option<i64>);
 
-impl Span {
-    pub(crate) fn within(self, size: u64) -> Range<u64> {
+impl SliceBounds {
+    pub(crate) fn to_byte_range(self, size: u64) -> Range<u64> {
         let offset = |at: i64| match u64::try_from(at) {
             Ok(at) => at.min(size),
             Err(_) => size.saturating_sub(at.unsigned_abs()),
@@ -28,7 +28,7 @@ impl Span {
     }
 }
 
-fn opened_by_parent() -> PyErr {
+fn opened_before_fork_error() -> PyErr {
     PyValueError::new_err("the parent process has opened this file: open it again after the fork")
 }
 
@@ -47,18 +47,23 @@ impl Reader {
 
     /// Returns a call that reads the file from `offset` into the buffer `sink`, until the buffer is
     /// full or the file ends.
-    fn fill(&self, offset: u64, mut sink: Sink, buffers: HeldBuffers) -> PyResult<Call> {
-        let file = self.file.get().cloned().ok_or_else(opened_by_parent)?;
+    fn read_into_sink(
+        &self,
+        offset: u64,
+        mut sink: PythonOutputBuffer,
+        buffers: KeptAliveBuffers,
+    ) -> PyResult<Call> {
+        let file = self.file.get().cloned().ok_or_else(opened_before_fork_error)?;
         let range = offset..offset.saturating_add(sink.capacity() as u64);
         let transferred = ByteCounter::default();
         let counter = Arc::clone(&transferred);
         let call = Call::new(self.process, async move {
             let take = |piece: &[u8]| {
                 sink.push(piece);
-                counter.store(sink.filled() as u64, Relaxed);
+                counter.store(sink.filled_bytes() as u64, Relaxed);
             };
             file.read_pieces(range, take).await?;
-            Ok(sink.filled() as u64)
+            Ok(sink.filled_bytes() as u64)
         });
         Ok(call.with_buffers(buffers, transferred))
     }
@@ -80,16 +85,16 @@ impl Reader {
     /// Returns a call that reads at most `length` bytes from `offset`. The call's result is a new
     /// `bytes`.
     fn read(&self, py: Python<'_>, offset: u64, length: u64) -> PyResult<Call> {
-        let mut buffers = HeldBuffers::default();
+        let mut buffers = KeptAliveBuffers::default();
         let (bytes, sink) = buffers.bytes(py, length.min(self.meta.size.saturating_sub(offset)))?;
-        Ok(self.fill(offset, sink, buffers)?.with_result_bytes(bytes))
+        Ok(self.read_into_sink(offset, sink, buffers)?.with_result_bytes(bytes))
     }
 
     /// Returns a call that reads from `offset` into `buffer`. The call's result is the number of
     /// bytes read.
     fn read_into(&self, offset: u64, buffer: PyBuffer<u8>) -> PyResult<Call> {
-        let mut buffers = HeldBuffers::default();
-        self.fill(offset, buffers.sink(buffer)?, buffers)
+        let mut buffers = KeptAliveBuffers::default();
+        self.read_into_sink(offset, buffers.sink(buffer)?, buffers)
     }
 }
 
@@ -108,7 +113,7 @@ impl Writer {
     }
 }
 
-fn still_open<T>(file: Option<T>) -> Result<T> {
+fn require_open_file<T>(file: Option<T>) -> Result<T> {
     file.ok_or_else(|| Failure::Value("the file is closed".into()))
 }
 
@@ -121,12 +126,12 @@ impl Writer {
     }
 
     fn write(&self, offset: u64, data: PyBuffer<u8>) -> PyResult<Call> {
-        let file = self.file.get().cloned().ok_or_else(opened_by_parent)?;
-        let (mut buffers, transferred) = (HeldBuffers::default(), ByteCounter::default());
+        let file = self.file.get().cloned().ok_or_else(opened_before_fork_error)?;
+        let (mut buffers, transferred) = (KeptAliveBuffers::default(), ByteCounter::default());
         let (data, counter) = (buffers.source(data)?, Arc::clone(&transferred));
         let call = Call::new(self.process, async move {
             let (file, data) = (file.read().await, data.bytes());
-            still_open(file.as_ref())?.write_at(offset, data).await?;
+            require_open_file(file.as_ref())?.write_at(offset, data).await?;
             counter.store(data.len() as u64, Relaxed);
             Ok(())
         });
@@ -134,9 +139,9 @@ impl Writer {
     }
 
     fn finish(&self) -> PyResult<Call> {
-        let file = self.file.get().cloned().ok_or_else(opened_by_parent)?;
+        let file = self.file.get().cloned().ok_or_else(opened_before_fork_error)?;
         Ok(Call::new(self.process, async move {
-            let file = still_open(file.write().await.take())?;
+            let file = require_open_file(file.write().await.take())?;
             Ok(file.finish().await?)
         }))
     }

@@ -12,9 +12,9 @@ use tokio::runtime::{Builder, Handle, Runtime};
 
 /// Maximum number of the tokio runtime's worker threads, which read the sockets, and verify and
 /// decrypt the data.
-const THREADS_MAX: usize = 4;
+const RUNTIME_THREADS_MAX: usize = 4;
 /// Maximum time for closing the sessions after SIGTERM. Then the process ends anyway.
-const TERM_GRACE: Duration = Duration::from_secs(5);
+const SIGTERM_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// A value that only the process that made it may use or drop. In a forked child the value's
 /// threads are missing, its locks may be held, and its sockets and epoll instance are still the
@@ -58,13 +58,13 @@ struct ModuleState {
     process: Option<ProcessLocal<&'static Process>>,
     /// Whether this process is a `multiprocessing` worker, which `Pool.terminate` may end with
     /// SIGTERM.
-    is_worker: bool,
+    is_pool_worker: bool,
 }
 
 /// The module's global state. Only a thread that holds the GIL locks this mutex. A fork needs the
 /// GIL too, so a forked child never finds the mutex locked.
 static MODULE_STATE: Mutex<ModuleState> =
-    Mutex::new(ModuleState { process: None, is_worker: false });
+    Mutex::new(ModuleState { process: None, is_pool_worker: false });
 
 impl ModuleState {
     fn process(&self) -> Option<&'static Process> {
@@ -82,13 +82,13 @@ impl Process {
         }
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let runtime = Builder::new_multi_thread()
-            .worker_threads((processors / 2).clamp(1, THREADS_MAX))
+            .worker_threads((processors / 2).clamp(1, RUNTIME_THREADS_MAX))
             .thread_name("ebbtide")
             .enable_all()
             .build()?;
         let process = &*Box::leak(Box::new(Self { runtime, sessions: Mutex::default() }));
         state.process = Some(ProcessLocal::new(process));
-        if state.is_worker {
+        if state.is_pool_worker {
             process.start_sigterm_thread()?;
         }
         Ok(process)
@@ -98,7 +98,7 @@ impl Process {
         self.runtime.handle()
     }
 
-    pub(crate) fn add(&self, session: &Arc<Session>) {
+    pub(crate) fn register_session(&self, session: &Arc<Session>) {
         let mut sessions = lock(&self.sessions);
         sessions.retain(|session| session.strong_count() > 0);
         sessions.push(Arc::downgrade(session));
@@ -119,7 +119,8 @@ impl Process {
             if signals.read_exact(&mut [0]).is_ok() {
                 // Ignore errors from closing the sessions: the process is ending, and there is no
                 // caller to report them to.
-                let ending = async { tokio::time::timeout(TERM_GRACE, self.disconnect()).await };
+                let ending =
+                    async { tokio::time::timeout(SIGTERM_GRACE_PERIOD, self.disconnect()).await };
                 let _ = self.runtime.block_on(ending);
                 raw::terminate();
             }
@@ -131,7 +132,7 @@ impl Process {
 
 /// If SIGTERM has arrived, parks the calling thread until the process ends. Otherwise the thread's
 /// call could open a new session, or fail because its session was just closed.
-pub(crate) fn stop_if_terminating(py: Python<'_>) {
+pub(crate) fn park_thread_if_terminating(py: Python<'_>) {
     while raw::is_terminating() {
         py.detach(std::thread::park);
     }
@@ -150,7 +151,7 @@ pub(crate) fn disconnect_all() -> Option<Call> {
 #[pyfunction]
 pub(crate) fn disconnect_at_sigterm() -> PyResult<()> {
     let mut state = lock(&MODULE_STATE);
-    let is_new = !std::mem::replace(&mut state.is_worker, true);
+    let is_new = !std::mem::replace(&mut state.is_pool_worker, true);
     match state.process() {
         Some(process) if is_new => Ok(process.start_sigterm_thread()?),
         _ => Ok(()),

@@ -11,30 +11,30 @@ use std::any::Any;
 use std::os::fd::{IntoRawFd, OwnedFd};
 use std::sync::atomic::{AtomicI32, AtomicU32, Ordering::SeqCst};
 
-/// Keeps alive the Python objects whose memory a call uses. Each [`Source`] and [`Sink`] of these
-/// objects may go only into the future of the call that owns this value. The call drops its future
-/// first, so no pointer outlives its memory.
+/// Keeps alive the Python objects whose memory a call uses. Each [`PythonInputBuffer`] and
+/// [`PythonOutputBuffer`] of these objects may go only into the future of the call that owns this
+/// value. The call drops its future first, so no pointer outlives its memory.
 #[derive(Default)]
-pub(crate) struct HeldBuffers(Vec<Box<dyn Any + Send + Sync>>);
+pub(crate) struct KeptAliveBuffers(Vec<Box<dyn Any + Send + Sync>>);
 
 /// The address and length of a Python buffer whose bytes a call reads, such as the data of a put.
-pub(crate) struct Source(*const u8, usize);
-// SAFETY: the buffer's memory doesn't move while the `HeldBuffers` that holds the buffer lives, and
-// any thread may access it.
-unsafe impl Send for Source {}
+pub(crate) struct PythonInputBuffer(*const u8, usize);
+// SAFETY: the buffer's memory doesn't move while the `KeptAliveBuffers` that holds the buffer
+// lives, and any thread may access it.
+unsafe impl Send for PythonInputBuffer {}
 
 /// A Python buffer that a read fills from its beginning. The memory may be uninitialised.
-pub(crate) struct Sink {
+pub(crate) struct PythonOutputBuffer {
     start: *mut u8,
     capacity: usize,
-    filled: usize,
+    filled_bytes: usize,
 }
-// SAFETY: the buffer's memory doesn't move while the `HeldBuffers` that holds the buffer lives, and
-// any thread may access it.
-unsafe impl Send for Sink {}
+// SAFETY: the buffer's memory doesn't move while the `KeptAliveBuffers` that holds the buffer
+// lives, and any thread may access it.
+unsafe impl Send for PythonOutputBuffer {}
 
-impl HeldBuffers {
-    fn hold(&mut self, buffer: PyBuffer<u8>) -> PyResult<(*mut u8, usize)> {
+impl KeptAliveBuffers {
+    fn keep_buffer_alive(&mut self, buffer: PyBuffer<u8>) -> PyResult<(*mut u8, usize)> {
         if !buffer.is_c_contiguous() {
             return Err(PyValueError::new_err("the buffer isn't contiguous"));
         }
@@ -43,20 +43,29 @@ impl HeldBuffers {
         Ok(memory)
     }
 
-    pub(crate) fn source(&mut self, buffer: PyBuffer<u8>) -> PyResult<Source> {
-        self.hold(buffer).map(|(start, len)| Source(start, len))
+    pub(crate) fn source(&mut self, buffer: PyBuffer<u8>) -> PyResult<PythonInputBuffer> {
+        self.keep_buffer_alive(buffer).map(|(start, len)| PythonInputBuffer(start, len))
     }
 
-    pub(crate) fn sink(&mut self, buffer: PyBuffer<u8>) -> PyResult<Sink> {
+    pub(crate) fn sink(&mut self, buffer: PyBuffer<u8>) -> PyResult<PythonOutputBuffer> {
         if buffer.readonly() {
             return Err(PyTypeError::new_err("the buffer is read-only"));
         }
-        self.hold(buffer).map(|(start, capacity)| Sink { start, capacity, filled: 0 })
+        self.keep_buffer_alive(buffer).map(|(start, capacity)| PythonOutputBuffer {
+            start,
+            capacity,
+            filled_bytes: 0,
+        })
     }
 
-    /// Allocates an uninitialised Python `bytes` of `len` bytes, and returns it with a [`Sink`]
-    /// that fills it. Python code may be given only the part that the sink has filled.
-    pub(crate) fn bytes(&mut self, py: Python<'_>, len: u64) -> PyResult<(Py<PyBytes>, Sink)> {
+    /// Allocates an uninitialised Python `bytes` of `len` bytes, and returns it with a
+    /// [`PythonOutputBuffer`] that fills it. Python code may be given only the part that the sink
+    /// has filled.
+    pub(crate) fn bytes(
+        &mut self,
+        py: Python<'_>,
+        len: u64,
+    ) -> PyResult<(Py<PyBytes>, PythonOutputBuffer)> {
         let too_large = || {
             PyMemoryError::new_err(format!(
                 "{len} bytes don't fit into memory: read the file with open()"
@@ -71,24 +80,30 @@ impl HeldBuffers {
             (bytes.cast_into_unchecked::<PyBytes>(), pyo3::ffi::PyBytes_AsString(made).cast())
         };
         self.0.push(Box::new(bytes.clone().unbind()));
-        Ok((bytes.unbind(), Sink { start, capacity: size.unsigned_abs(), filled: 0 }))
+        Ok((
+            bytes.unbind(),
+            PythonOutputBuffer { start, capacity: size.unsigned_abs(), filled_bytes: 0 },
+        ))
     }
 }
 
-/// Returns the first `filled` bytes of an object from [`HeldBuffers::bytes`]: the object itself if
-/// it is completely filled, and else a copy.
-pub(crate) fn filled_part(bytes: Bound<'_, PyBytes>, filled: usize) -> Bound<'_, PyBytes> {
-    if bytes.len().is_ok_and(|len| len == filled) {
+/// Returns the first `filled_bytes` bytes of an object from [`KeptAliveBuffers::bytes`]: the object
+/// itself if it is completely filled, and else a copy.
+pub(crate) fn truncate_to_filled(
+    bytes: Bound<'_, PyBytes>,
+    filled_bytes: usize,
+) -> Bound<'_, PyBytes> {
+    if bytes.len().is_ok_and(|len| len == filled_bytes) {
         return bytes;
     }
     // SAFETY: a sink has written these bytes, and `bytes` lives until the copy is made.
     let part = unsafe {
-        std::slice::from_raw_parts(pyo3::ffi::PyBytes_AsString(bytes.as_ptr()).cast(), filled)
+        std::slice::from_raw_parts(pyo3::ffi::PyBytes_AsString(bytes.as_ptr()).cast(), filled_bytes)
     };
     PyBytes::new(bytes.py(), part)
 }
 
-impl Source {
+impl PythonInputBuffer {
     pub(crate) fn bytes(&self) -> &[u8] {
         if self.1 == 0 {
             return &[];
@@ -99,24 +114,26 @@ impl Source {
     }
 }
 
-impl Sink {
+impl PythonOutputBuffer {
     pub(crate) fn capacity(&self) -> usize {
         self.capacity
     }
 
-    pub(crate) fn filled(&self) -> usize {
-        self.filled
+    pub(crate) fn filled_bytes(&self) -> usize {
+        self.filled_bytes
     }
 
     /// Appends as much of `piece` as fits.
     pub(crate) fn push(&mut self, piece: &[u8]) {
-        let len = piece.len().min(self.capacity - self.filled);
+        let len = piece.len().min(self.capacity - self.filled_bytes);
         if len > 0 {
             // SAFETY: the range is inside the sink's memory. `piece` is owned by Rust, not by
             // Python, so the two don't overlap.
-            unsafe { self.start.add(self.filled).copy_from_nonoverlapping(piece.as_ptr(), len) };
+            unsafe {
+                self.start.add(self.filled_bytes).copy_from_nonoverlapping(piece.as_ptr(), len)
+            };
         }
-        self.filled += len;
+        self.filled_bytes += len;
     }
 }
 
@@ -130,29 +147,29 @@ pub(crate) fn pid() -> u32 {
 
 /// Caches the process id for [`pid`], and registers a fork handler that updates the id in each
 /// forked child.
-pub(crate) fn watch_forks() -> std::io::Result<()> {
-    extern "C" fn note() {
+pub(crate) fn track_pid_across_forks() -> std::io::Result<()> {
+    extern "C" fn cache_pid() {
         PID.store(std::process::id(), SeqCst);
     }
-    note();
+    cache_pid();
     // SAFETY: the handler is async-signal-safe, and Python never unloads a module.
-    match unsafe { libc::pthread_atfork(None, None, Some(note)) } {
+    match unsafe { libc::pthread_atfork(None, None, Some(cache_pid)) } {
         0 => Ok(()),
         errno => Err(std::io::Error::from_raw_os_error(errno)),
     }
 }
 
-/// The id of the process that installed the SIGTERM handler. `HANDLER_PIPE` is the descriptor
+/// The id of the process that installed the SIGTERM handler. `SIGTERM_PIPE_FD` is the descriptor
 /// through which the handler wakes that process's SIGTERM thread.
-static HANDLER_OF: AtomicU32 = AtomicU32::new(0);
-static HANDLER_PIPE: AtomicI32 = AtomicI32::new(-1);
+static SIGTERM_HANDLER_PID: AtomicU32 = AtomicU32::new(0);
+static SIGTERM_PIPE_FD: AtomicI32 = AtomicI32::new(-1);
 /// The id of the process that has received SIGTERM, or 0. A forked child inherits the value, but
 /// has another id.
-static TERMINATING: AtomicU32 = AtomicU32::new(0);
+static TERMINATING_PID: AtomicU32 = AtomicU32::new(0);
 
 /// Whether SIGTERM has arrived, and the sessions are being ended.
 pub(crate) fn is_terminating() -> bool {
-    let pid = TERMINATING.load(SeqCst);
+    let pid = TERMINATING_PID.load(SeqCst);
     pid != 0 && pid == std::process::id()
 }
 
@@ -169,12 +186,12 @@ extern "C" fn on_sigterm(_: libc::c_int) {
     let pid = std::process::id();
     // A forked child inherits the handler, but not the thread, so it ends at once. A second signal
     // also ends the process at once.
-    if HANDLER_OF.load(SeqCst) != pid || TERMINATING.swap(pid, SeqCst) == pid {
+    if SIGTERM_HANDLER_PID.load(SeqCst) != pid || TERMINATING_PID.swap(pid, SeqCst) == pid {
         return terminate();
     }
     // The handler must return: its thread may hold a lock that the end of a session needs.
     // SAFETY: `write` is async-signal-safe, and the byte is a constant.
-    unsafe { libc::write(HANDLER_PIPE.load(SeqCst), b"!".as_ptr().cast(), 1) };
+    unsafe { libc::write(SIGTERM_PIPE_FD.load(SeqCst), b"!".as_ptr().cast(), 1) };
 }
 
 /// From now on SIGTERM writes a byte to `pipe`, whose reader must end the process. Does nothing if
@@ -186,8 +203,8 @@ pub(crate) fn forward_sigterm(pipe: OwnedFd) {
         let mut action: libc::sigaction = std::mem::zeroed();
         libc::sigaction(libc::SIGTERM, std::ptr::null(), &raw mut action);
         if [libc::SIG_DFL, ours].contains(&action.sa_sigaction) {
-            HANDLER_PIPE.store(pipe.into_raw_fd(), SeqCst);
-            HANDLER_OF.store(std::process::id(), SeqCst);
+            SIGTERM_PIPE_FD.store(pipe.into_raw_fd(), SeqCst);
+            SIGTERM_HANDLER_PID.store(std::process::id(), SeqCst);
             libc::signal(libc::SIGTERM, ours);
         }
     }

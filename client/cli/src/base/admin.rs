@@ -10,14 +10,14 @@ use std::time::Duration;
 /// Timeout of a request for the cluster's status. It is long enough to outlast a leader election.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(6);
 /// Default time for which an administrative call waits for a metadata leader that can answer.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause before a call is repeated.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Sends an administrative call to the metadata leader. Retries while the reply is `Again` (try
-/// again later), for at most [`TIMEOUT`].
+/// again later), for at most `ADMIN_CALL_TIMEOUT`.
 pub async fn admin(meta: &MetaClient, call: AdminCall) -> Result<AdminReply, CliError> {
-    admin_within(meta, call, TIMEOUT).await
+    admin_within(meta, call, ADMIN_CALL_TIMEOUT).await
 }
 
 /// Sends an administrative call to the metadata leader. Retries while the reply is `Again` (try
@@ -29,9 +29,9 @@ pub async fn admin_within(
 ) -> Result<AdminReply, CliError> {
     let (request, deadline) = (Request::Admin(call), Instant::now() + timeout);
     loop {
-        match meta.call(&request, deadline.left().max(PAUSE)).await? {
+        match meta.call(&request, deadline.left().max(RETRY_PAUSE)).await? {
             Response::Admin(Err(FsError::Again { .. })) if Instant::now() < deadline => {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
             Response::Admin(Err(FsError::Invalid(why))) => return Err(CliError::new(why)),
             Response::Admin(reply) => return Ok(reply?),

@@ -45,7 +45,7 @@ pub fn cluster(target: &Target) -> Result<(Vec<String>, Credential), CliError> {
         Some(list) => {
             list.split(',').map(|a| a.trim().to_owned()).filter(|a| !a.is_empty()).collect()
         }
-        None => local_addresses(&layout)?,
+        None => local_meta_addresses(&layout)?,
     };
     if addresses.is_empty() {
         return Err(CliError::usage("--cluster has no address: use HOST:PORT"));
@@ -74,13 +74,13 @@ pub fn cluster_in(dir: &Path) -> Result<(Vec<String>, Credential), CliError> {
     let dir =
         std::path::absolute(dir).map_err(|e| CliError::usage(format!("{}: {e}", dir.display())))?;
     let layout = Layout::new(dir);
-    let addresses = local_addresses(&layout)?;
+    let addresses = local_meta_addresses(&layout)?;
     let key = layout.load_key().map_err(|e| CliError::no_cluster(e.to_string()))?;
     Ok((addresses, key.into()))
 }
 
 /// Addresses of the metadata servers of a running cluster on this machine.
-fn local_addresses(layout: &Layout) -> Result<Vec<String>, CliError> {
+fn local_meta_addresses(layout: &Layout) -> Result<Vec<String>, CliError> {
     let dir = layout.dir().display();
     let exists = layout.config().try_exists();
     if !exists.map_err(ControllerError::file("look for", layout.config())).map_err(file_error)? {

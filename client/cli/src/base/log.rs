@@ -1,6 +1,6 @@
 //! Writes log lines to standard error. A server's standard error is usually a file, which is
-//! rotated: at [`BYTES_MAX`] the file becomes NAME.1, the old NAME.1 becomes NAME.2, and so on; the
-//! oldest file is deleted.
+//! rotated: at [`LOG_FILE_BYTES_MAX`] the file becomes NAME.1, the old NAME.1 becomes NAME.2, and
+//! so on; the oldest file is deleted.
 //!
 //! If the log can't be written, because the disk is full, lines are dropped. The next successful
 //! write reports how many were dropped. No caller fails or waits because of a full disk.
@@ -14,11 +14,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// Maximum size of a log file in bytes. At this size the file is rotated.
-const BYTES_MAX: u64 = 16 << 20;
+const LOG_FILE_BYTES_MAX: u64 = 16 << 20;
 /// Number of rotated log files (NAME.1, NAME.2, …) that are kept.
-const OLD_FILES: u32 = 3;
+const ROTATED_FILES_MAX: u32 = 3;
 /// Number of times that the log file's size is checked while the file grows from empty to full.
-const SIZE_CHECKS: u64 = 64;
+const SIZE_CHECKS_PER_FILE: u64 = 64;
 
 /// Parses `EBB_LOG`: whether lines are JSON objects (the word `json`), and the filters.
 pub fn parse_setting(setting: &str) -> (bool, String) {
@@ -34,7 +34,7 @@ pub fn rotate(path: &Path) -> io::Result<()> {
         name.push(format!(".{n}"));
         PathBuf::from(name)
     };
-    for n in (1..OLD_FILES).rev() {
+    for n in (1..ROTATED_FILES_MAX).rev() {
         let _ = std::fs::rename(old(n), old(n + 1));
     }
     std::fs::rename(path, old(1))
@@ -48,15 +48,15 @@ pub struct Log {
     path: Option<PathBuf>,
     bytes_max: u64,
     /// Bytes written since the last check of the file's size.
-    written: u64,
+    bytes_since_size_check: u64,
     /// Number of lines that were dropped since the last successful write.
-    lost: u64,
+    dropped_lines: u64,
 }
 
 impl Log {
     /// Creates the log writer of a server or a mount, which rotates its file.
     pub fn of_server() -> Self {
-        Self::with_limit(BYTES_MAX)
+        Self::with_size_limit(LOG_FILE_BYTES_MAX)
     }
 
     /// Creates the log writer of a short-lived command. It never rotates a file, because the user
@@ -70,11 +70,11 @@ impl Log {
         self.path.as_deref()
     }
 
-    fn with_limit(bytes_max: u64) -> Self {
+    fn with_size_limit(bytes_max: u64) -> Self {
         let path = std::fs::read_link("/proc/self/fd/2").ok().filter(|p| p.is_file());
-        // Starting `written` at the limit makes the first write check the file's size: an earlier
-        // process may have left a long file.
-        Self { path, bytes_max, written: bytes_max, lost: 0 }
+        // Starting `bytes_since_size_check` at the limit makes the first write check the file's
+        // size: an earlier process may have left a long file.
+        Self { path, bytes_max, bytes_since_size_check: bytes_max, dropped_lines: 0 }
     }
 
     /// Reopens standard error on a new log file if the current file is full, or if another process
@@ -100,14 +100,14 @@ impl Log {
     }
 
     fn try_write(&mut self, line: &[u8]) -> io::Result<()> {
-        if self.lost > 0 {
+        if self.dropped_lines > 0 {
             // The last line may be incomplete, so the note begins with a line break.
             let note = format!(
                 "\n{} lines are missing here, because they could not be written\n",
-                self.lost
+                self.dropped_lines
             );
             io::stderr().write_all(note.as_bytes())?;
-            self.lost = 0;
+            self.dropped_lines = 0;
         }
         io::stderr().write_all(line)
     }
@@ -115,16 +115,16 @@ impl Log {
 
 impl Write for Log {
     /// Writes `line`, which must be a whole line. Never fails: a line that can't be written is
-    /// dropped, and counted in `lost`.
+    /// dropped, and counted in `dropped_lines`.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.written += line.len() as u64;
-        if self.written >= self.bytes_max / SIZE_CHECKS {
-            self.written = 0;
+        self.bytes_since_size_check += line.len() as u64;
+        if self.bytes_since_size_check >= self.bytes_max / SIZE_CHECKS_PER_FILE {
+            self.bytes_since_size_check = 0;
             // Without the right to write in the directory, the log continues in the same file.
             let _ = self.rotate_if_full();
         }
         if self.try_write(line).is_err() {
-            self.lost += 1;
+            self.dropped_lines += 1;
         }
         Ok(line.len())
     }
@@ -183,7 +183,7 @@ mod tests {
     fn a_log_is_bounded_while_its_process_runs() {
         const LINE: &str = "fifteen letters\n";
         if is_child() {
-            let mut log = Log::with_limit(4096);
+            let mut log = Log::with_size_limit(4096);
             (0..10_000).for_each(|_| log.write_all(LINE.as_bytes()).expect("taken"));
             return;
         }

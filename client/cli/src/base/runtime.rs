@@ -6,7 +6,7 @@ use super::exit::CliError;
 /// Runs a command to its end. Fails also if the runtime's threads can't be started.
 pub fn block_on(command: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
     tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(worker_threads())
+        .worker_threads(worker_thread_count())
         .enable_all()
         .build()
         .map_err(|e| CliError::new(format!("cannot start the runtime: {e}")))
@@ -22,7 +22,7 @@ pub fn block_on(command: impl Future<Output = Result<(), CliError>>) -> Result<(
 ///
 /// `ebb` mostly forwards small messages. Moving a message to another thread costs more than the
 /// extra thread gains, and the kernel, the FUSE threads and other processes need cores, too.
-fn worker_threads() -> usize {
+fn worker_thread_count() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     (cores / 2).clamp(1, 8)
 }

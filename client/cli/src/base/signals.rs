@@ -16,7 +16,7 @@ pub async fn ending_sessions(
 ) -> Result<(), CliError> {
     let mut caught = Vec::new();
     for number in [SIGINT, SIGTERM, SIGHUP] {
-        if number == SIGHUP && is_ignored(SIGHUP) {
+        if number == SIGHUP && is_signal_ignored(SIGHUP) {
             continue;
         }
         let mut listener = signal(SignalKind::from_raw(number))
@@ -45,7 +45,7 @@ pub async fn ending_sessions(
 }
 
 /// Whether the process was started with this signal ignored, as by `nohup`.
-fn is_ignored(number: i32) -> bool {
+fn is_signal_ignored(number: i32) -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());

@@ -111,6 +111,6 @@ impl BucketOptions {
         foreign.gid = self.gid.unwrap_or(foreign.gid);
         foreign.file_mode = self.file_mode.or(foreign.file_mode);
         foreign.dir_mode = self.dir_mode.or(foreign.dir_mode);
-        crate::cluster::launch::bucket(config).map(drop).map_err(CliError::usage)
+        crate::cluster::launch::bucket_config(config).map(drop).map_err(CliError::usage)
     }
 }

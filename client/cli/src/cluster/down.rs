@@ -22,19 +22,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout of one shutdown call to the metadata leader. The leader flushes for about a second, and
 /// then replies with its progress.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
+const SHUTDOWN_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The shortest timeout of a shutdown call, however short `--timeout` is: the call must be able to
 /// report progress.
-const SHUTDOWN_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+const SHUTDOWN_CALL_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// Timeout for the controller to stop all machines and servers.
-const STOP_TIMEOUT: Duration = Duration::from_secs(120);
+const CONTROLLER_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The command-line arguments of `ebb down`.
 #[derive(Args, Debug)]
-pub(crate) struct Down {
+pub(crate) struct DownArgs {
     /// Stop at once, and keep dirty data in DIR for the next `ebb up`
     #[arg(long, conflicts_with = "abandon")]
     pub keep: bool,
@@ -52,7 +52,7 @@ pub(crate) struct Down {
 /// Runs the command `ebb down`. If the cluster was started by another `ebb` executable, this
 /// process execs that executable, because the two may speak different versions of the wire
 /// protocol.
-pub(crate) async fn down_command(cli: &Target, args: &Down) -> Result<(), CliError> {
+pub(crate) async fn down_command(cli: &Target, args: &DownArgs) -> Result<(), CliError> {
     let local = local_layout(cli);
     let Some(program) = local.as_ref().and_then(program::of_cluster) else {
         return down(cli, args).await;
@@ -62,9 +62,9 @@ pub(crate) async fn down_command(cli: &Target, args: &Down) -> Result<(), CliErr
 }
 
 /// Stops the cluster. Unless `--keep` or `--abandon` is given, first flushes all dirty data to S3.
-pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
+pub(crate) async fn down(cli: &Target, args: &DownArgs) -> Result<(), CliError> {
     if cli.cluster.is_some() {
-        return down_remote(cli, args).await;
+        return shut_down_remote_cluster(cli, args).await;
     }
     let layout = find::layout(cli)?;
     if !layout.exists() {
@@ -91,10 +91,10 @@ pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
         kill(pid, Signal::SIGTERM)
             .map_err(|e| CliError::new(format!("cannot signal the controller: {e}")))?;
     } else {
-        shut_down(cli, args, Some(&layout.run(DOWN_FILE))).await?;
+        block_writes_and_flush(cli, args, Some(&layout.run(DOWN_FILE))).await?;
     }
     let spinner = output::spinner("stopping the servers", cli.json);
-    let deadline = Instant::now() + STOP_TIMEOUT;
+    let deadline = Instant::now() + CONTROLLER_STOP_TIMEOUT;
     let log = layout.log("controller");
     while process::running_pid(&layout, "controller") == Some(pid) {
         if Instant::now() > deadline {
@@ -103,7 +103,7 @@ pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
                 "the controller (pid {pid}) does not stop: see {log}"
             )));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     spinner.finish_and_clear();
     // Checks that the controller has cleaned up. If an `ebb up` has already started the next
@@ -143,13 +143,13 @@ pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
 
 /// Flushes and shuts down a cluster that is named by `--cluster`. No local controller manages its
 /// servers, so the operator must stop them afterwards.
-async fn down_remote(cli: &Target, args: &Down) -> Result<(), CliError> {
+async fn shut_down_remote_cluster(cli: &Target, args: &DownArgs) -> Result<(), CliError> {
     if args.keep {
         return Err(CliError::usage(
             "--keep needs no command for this cluster: just stop the servers on their machines",
         ));
     }
-    shut_down(cli, args, None).await?;
+    block_writes_and_flush(cli, args, None).await?;
     if cli.json {
         return output::json(&serde_json::json!({ "down": false, "flushed": true }));
     }
@@ -161,11 +161,15 @@ async fn down_remote(cli: &Target, args: &Down) -> Result<(), CliError> {
 /// Blocks all writes to the cluster, and flushes dirty data to S3. If the flush fails or is
 /// interrupted, writes are allowed again. If the flush succeeds, creates `down_file`, which tells a
 /// local controller to stop the servers, and then makes the shutdown final (R102).
-async fn shut_down(cli: &Target, args: &Down, down_file: Option<&Path>) -> Result<(), CliError> {
+async fn block_writes_and_flush(
+    cli: &Target,
+    args: &DownArgs,
+    down_file: Option<&Path>,
+) -> Result<(), CliError> {
     end_or_refuse_jobs(cli, args).await?;
     let meta = find::meta(cli)?;
     if !args.abandon {
-        crate::files::flush::retry_refused(&meta).await?;
+        crate::files::flush::retry_changes_refused_by_s3(&meta).await?;
     }
     // Catch SIGHUP, so that closing the terminal doesn't end the shutdown halfway.
     let _hangup = signal(SignalKind::hangup());
@@ -182,7 +186,7 @@ async fn shut_down(cli: &Target, args: &Down, down_file: Option<&Path>) -> Resul
         std::process::exit(130);
     });
     let spinner = output::spinner("flushing to S3", cli.json);
-    let flushed = flush_all(&meta, args, &interrupted, |m| spinner.set_message(m)).await;
+    let flushed = flush_until_clean(&meta, args, &interrupted, |m| spinner.set_message(m)).await;
     spinner.finish_and_clear();
     // `down_file` has no content, so that it can be created even on a full disk.
     let create = |file: &Path| {
@@ -194,7 +198,7 @@ async fn shut_down(cli: &Target, args: &Down, down_file: Option<&Path>) -> Resul
         }
         return Err(error);
     }
-    let timeout = Duration::from_secs(args.timeout).max(SHUTDOWN_TIMEOUT_MIN);
+    let timeout = Duration::from_secs(args.timeout).max(SHUTDOWN_CALL_TIMEOUT_MIN);
     admin_within(&meta, AdminCall::ConfirmShutdown, timeout).await.map_err(|e| {
         CliError::unsafe_to_go_on(format!("the cluster may still run, see `ebb status`: {e}"))
     })?;
@@ -203,7 +207,7 @@ async fn shut_down(cli: &Target, args: &Down, down_file: Option<&Path>) -> Resul
 
 /// Returns the last S3 errors of the metadata leader and the data nodes, one on each line, to be
 /// included in an error message.
-async fn s3_errors(meta: &MetaClient) -> String {
+async fn describe_s3_errors(meta: &MetaClient) -> String {
     let Ok(status) = status(meta).await else { return String::new() };
     let nodes = status.nodes.into_iter().filter_map(|n| n.s3_error);
     let mut errors: Vec<String> =
@@ -214,9 +218,9 @@ async fn s3_errors(meta: &MetaClient) -> String {
 }
 
 /// Repeats the shutdown call until nothing is dirty, or `--timeout` passes without progress.
-async fn flush_all(
+async fn flush_until_clean(
     meta: &MetaClient,
-    args: &Down,
+    args: &DownArgs,
     interrupted: &AtomicBool,
     progress: impl Fn(String),
 ) -> Result<(), CliError> {
@@ -228,7 +232,7 @@ async fn flush_all(
     loop {
         let call = AdminCall::Shutdown { abandon: args.abandon };
         let call_timeout = timeout.saturating_sub(last_progress.elapsed());
-        let call_timeout = call_timeout.clamp(SHUTDOWN_TIMEOUT_MIN, SHUTDOWN_TIMEOUT);
+        let call_timeout = call_timeout.clamp(SHUTDOWN_CALL_TIMEOUT_MIN, SHUTDOWN_CALL_TIMEOUT);
         let report = match admin_within(meta, call, call_timeout).await {
             Ok(AdminReply::Flushed(report)) => {
                 first_error = None;
@@ -249,7 +253,7 @@ async fn flush_all(
                      --steal-bucket",
                     args.timeout,
                     first_error.unwrap_or(e),
-                    s3_errors(meta).await
+                    describe_s3_errors(meta).await
                 )));
             }
         };
@@ -275,17 +279,17 @@ async fn flush_all(
                  `ebb down --abandon` drops them.",
                 report.remaining,
                 args.timeout,
-                s3_errors(meta).await,
+                describe_s3_errors(meta).await,
                 failed.join("\n")
             )));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Fails if the cluster has running jobs, whose files a shutdown would lose. With `--end-jobs`,
 /// ends these jobs instead.
-async fn end_or_refuse_jobs(cli: &Target, args: &Down) -> Result<(), CliError> {
+async fn end_or_refuse_jobs(cli: &Target, args: &DownArgs) -> Result<(), CliError> {
     // If the cluster doesn't reply now, go on: the shutdown call waits longer, and checks for jobs
     // again.
     let has_no_jobs = status(&find::meta(cli)?).await.map_or(true, |s| s.jobs.jobs == 0);

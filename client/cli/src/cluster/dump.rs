@@ -1,7 +1,7 @@
 //! `ebb meta dump` and `ebb meta load`: a cluster's namespace as a file, and back into a new
 //! cluster.
 
-use super::meta::{call_shard, shards};
+use super::meta::{admin_call_to_shard, fetch_shard_and_rename_counts};
 use clap::Args;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
@@ -20,13 +20,13 @@ use std::time::Duration;
 
 /// Maximum number of attempts to start the dump on all metadata shards without a cross-shard rename
 /// in between.
-const SNAPSHOT_TRIES_MAX: usize = 20;
+const SNAPSHOT_ATTEMPTS_MAX: usize = 20;
 /// Timeout of one dump or load call to a metadata leader.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const LEADER_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The command-line arguments of `ebb meta dump`.
 #[derive(Args, Debug)]
-pub(crate) struct MetaDump {
+pub(crate) struct MetaDumpArgs {
     /// A new file, or `-` for standard output
     pub file: PathBuf,
     /// Replace an existing file
@@ -36,7 +36,7 @@ pub(crate) struct MetaDump {
 
 /// The command-line arguments of `ebb meta load`.
 #[derive(Args, Debug)]
-pub(crate) struct MetaLoad {
+pub(crate) struct MetaLoadArgs {
     /// A file from `ebb meta dump`
     pub file: PathBuf,
     /// Accept that files with data only on data nodes go back to their last object, or are lost
@@ -49,29 +49,29 @@ fn file_error(what: &str, path: &Path, e: impl std::fmt::Display) -> CliError {
 }
 
 /// Writes lines of JSON, and computes their checksum.
-struct LineWriter<W> {
+struct JsonLineWriter<W> {
     out: W,
-    crc: u32,
+    running_crc32c: u32,
 }
 
-impl<W: Write> LineWriter<W> {
-    fn line(&mut self, value: &impl serde::Serialize) -> std::io::Result<()> {
+impl<W: Write> JsonLineWriter<W> {
+    fn write_json_line(&mut self, value: &impl serde::Serialize) -> std::io::Result<()> {
         let mut text = serde_json::to_vec(value)?;
         text.push(b'\n');
-        self.crc = crc32c_append(self.crc, &text);
+        self.running_crc32c = crc32c_append(self.running_crc32c, &text);
         self.out.write_all(&text)
     }
 }
 
 /// The output of a dump. A file is written under a temporary name, and renamed when the dump is
 /// complete.
-enum Destination {
+enum DumpDestination {
     Stdout,
     File { temporary: PathBuf, path: PathBuf },
 }
 
-impl Destination {
-    fn open(to: &MetaDump) -> Result<(Self, Box<dyn Write>), CliError> {
+impl DumpDestination {
+    fn open(to: &MetaDumpArgs) -> Result<(Self, Box<dyn Write>), CliError> {
         let path = to.file.clone();
         if path.as_os_str() == "-" {
             return Ok((Self::Stdout, Box::new(std::io::stdout().lock())));
@@ -86,7 +86,7 @@ impl Destination {
         Ok((Self::File { temporary, path }, Box::new(file)))
     }
 
-    fn finish(self) -> Result<(), CliError> {
+    fn sync_and_rename(self) -> Result<(), CliError> {
         let Self::File { temporary, path } = self else { return Ok(()) };
         let dir = match path.parent() {
             Some(dir) if !dir.as_os_str().is_empty() => dir,
@@ -100,7 +100,7 @@ impl Destination {
         publish().map_err(|e| file_error("write", &path, e))
     }
 
-    fn discard(&self) {
+    fn remove_partial_file(&self) {
         if let Self::File { temporary, .. } = self {
             let _ = std::fs::remove_file(temporary);
         }
@@ -108,18 +108,18 @@ impl Destination {
 }
 
 /// Runs the command `ebb meta dump`.
-pub(crate) async fn dump(cli: &Target, to: &MetaDump) -> Result<(), CliError> {
+pub(crate) async fn dump(cli: &Target, to: &MetaDumpArgs) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
-    let (target, out) = Destination::open(to)?;
-    let end = match write(cli, &meta, out, &to.file).await {
+    let (target, out) = DumpDestination::open(to)?;
+    let end = match write_dump(cli, &meta, out, &to.file).await {
         Ok(end) => end,
         Err(e) => {
-            target.discard();
+            target.remove_partial_file();
             return Err(e);
         }
     };
-    let to_stdout = matches!(target, Destination::Stdout);
-    target.finish()?;
+    let to_stdout = matches!(target, DumpDestination::Stdout);
+    target.sync_and_rename()?;
     match (to_stdout, cli.json) {
         (true, _) => Ok(()),
         (_, true) => output::json(&json!({ "records": end.end, "unstored": end.unstored })),
@@ -136,7 +136,7 @@ pub(crate) async fn dump(cli: &Target, to: &MetaDump) -> Result<(), CliError> {
     }
 }
 
-async fn write(
+async fn write_dump(
     cli: &Target,
     meta: &MetaClient,
     out: Box<dyn Write>,
@@ -144,9 +144,10 @@ async fn write(
 ) -> Result<End, CliError> {
     let bar = output::counter("dumping", cli.json);
     let failed = |e| file_error("write", path, e);
-    let mut lines = LineWriter { out: BufWriter::with_capacity(1 << 20, out), crc: 0 };
+    let mut lines =
+        JsonLineWriter { out: BufWriter::with_capacity(1 << 20, out), running_crc32c: 0 };
     let mut end = End { end: 0, unstored: 0, crc32c: 0 };
-    let first = first_pages(meta).await?;
+    let first = start_dump_on_all_shards(meta).await?;
     // Each metadata shard counts its own copy of the root directory, but the dump has only one.
     let inodes = first.iter().map(|page| page.inodes).sum::<u64>() + 1 - first.len() as u64;
     bar.set_length(inodes);
@@ -154,32 +155,32 @@ async fn write(
         if shard == 0 {
             let (cluster, taken_ns) = (page.cluster.clone(), page.taken.0);
             let head = Head { ebb_dump: DUMP_VERSION, cluster, taken_ns, records: inodes };
-            lines.line(&head).map_err(failed)?;
+            lines.write_json_line(&head).map_err(failed)?;
         }
         loop {
             for record in page.records.iter().filter(|r| shard == 0 || !r.path.is_empty()) {
-                lines.line(record).map_err(failed)?;
+                lines.write_json_line(record).map_err(failed)?;
                 end.end += 1;
                 end.unstored += u64::from(record.unstored);
             }
             bar.set_position(end.end);
             let Some(next) = page.next else { break };
-            page = dump_page(meta, shard, Some((page.dump, next))).await?;
+            page = fetch_dump_page(meta, shard, Some((page.dump, next))).await?;
         }
     }
-    end.crc32c = lines.crc;
-    lines.line(&end).map_err(failed)?;
+    end.crc32c = lines.running_crc32c;
+    lines.write_json_line(&end).map_err(failed)?;
     lines.out.flush().map_err(failed)?;
     bar.finish_and_clear();
     Ok(end)
 }
 
-async fn dump_page(
+async fn fetch_dump_page(
     meta: &MetaClient,
     shard: u8,
     from: Option<(u64, Vec<u8>)>,
 ) -> Result<DumpPage, CliError> {
-    match call_shard(meta, shard, AdminCall::Dump(from), TIMEOUT).await? {
+    match admin_call_to_shard(meta, shard, AdminCall::Dump(from), LEADER_CALL_TIMEOUT).await? {
         AdminReply::Dump(page) => Ok(page),
         other => Err(CliError::new(format!("unexpected reply {other:?}"))),
     }
@@ -187,12 +188,12 @@ async fn dump_page(
 
 /// Starts a dump on each metadata shard, and returns each shard's first page of records. Retries
 /// until no file was renamed between shards meanwhile, so that the shards' snapshots agree.
-async fn first_pages(meta: &MetaClient) -> Result<Vec<DumpPage>, CliError> {
-    for _ in 0..SNAPSHOT_TRIES_MAX {
-        let before = shards(meta).await?;
-        let pages = (0..before.0).map(|shard| dump_page(meta, shard, None));
+async fn start_dump_on_all_shards(meta: &MetaClient) -> Result<Vec<DumpPage>, CliError> {
+    for _ in 0..SNAPSHOT_ATTEMPTS_MAX {
+        let before = fetch_shard_and_rename_counts(meta).await?;
+        let pages = (0..before.0).map(|shard| fetch_dump_page(meta, shard, None));
         let pages = futures::future::try_join_all(pages).await?;
-        if shards(meta).await? == before {
+        if fetch_shard_and_rename_counts(meta).await? == before {
             return Ok(pages);
         }
     }
@@ -204,20 +205,26 @@ struct DumpReader {
     from: BufReader<File>,
     path: PathBuf,
     line: Vec<u8>,
-    number: u64,
-    crc: u32,
+    line_number: u64,
+    running_crc32c: u32,
 }
 
 impl DumpReader {
     fn open(path: &Path) -> Result<(Self, Head), CliError> {
         let file = File::open(path).map_err(|e| file_error("read", path, e))?;
         let from = BufReader::with_capacity(1 << 20, file);
-        let mut dump = Self { from, path: path.to_owned(), line: Vec::new(), number: 0, crc: 0 };
+        let mut dump = Self {
+            from,
+            path: path.to_owned(),
+            line: Vec::new(),
+            line_number: 0,
+            running_crc32c: 0,
+        };
         dump.read_line()?;
         let head: Head = serde_json::from_slice(&dump.line)
-            .map_err(|_| dump.damaged("this is not a file from `ebb meta dump`"))?;
+            .map_err(|_| dump.damaged_dump_error("this is not a file from `ebb meta dump`"))?;
         if head.ebb_dump != DUMP_VERSION {
-            return Err(dump.damaged(&format!(
+            return Err(dump.damaged_dump_error(&format!(
                 "the dump has version {}, but this ebb reads version {DUMP_VERSION}",
                 head.ebb_dump
             )));
@@ -226,40 +233,40 @@ impl DumpReader {
         Ok((dump, head))
     }
 
-    fn damaged(&self, why: &str) -> CliError {
-        CliError::new(format!("{}, line {}: {why}", self.path.display(), self.number))
+    fn damaged_dump_error(&self, why: &str) -> CliError {
+        CliError::new(format!("{}, line {}: {why}", self.path.display(), self.line_number))
     }
 
     fn add_to_checksum(&mut self) {
-        self.crc = crc32c_append(self.crc, &self.line);
+        self.running_crc32c = crc32c_append(self.running_crc32c, &self.line);
     }
 
     /// Reads a line, without adding it to the checksum.
     fn read_line(&mut self) -> Result<(), CliError> {
         self.line.clear();
-        self.number += 1;
+        self.line_number += 1;
         let limit = RECORD_BYTES_MAX as u64;
         let mut limited = self.from.by_ref().take(limit);
         let read = limited.read_until(b'\n', &mut self.line);
         read.map_err(|e| file_error("read", &self.path, e))?;
         match self.line.last() {
             Some(b'\n') => Ok(()),
-            None => Err(self.damaged("the file ends here: the dump is incomplete")),
-            Some(_) => Err(self.damaged("the line is cut off or too long")),
+            None => Err(self.damaged_dump_error("the file ends here: the dump is incomplete")),
+            Some(_) => Err(self.damaged_dump_error("the line is cut off or too long")),
         }
     }
 
     /// The next record, or `None` at the end of a complete dump with the right checksum.
-    fn record(&mut self) -> Result<Option<Record>, CliError> {
+    fn read_record(&mut self) -> Result<Option<Record>, CliError> {
         self.read_line()?;
         if let Ok(end) = serde_json::from_slice::<End>(&self.line) {
-            if end.crc32c != self.crc || end.end != self.number - 2 {
-                return Err(self.damaged("the lines before do not match their checksum"));
+            if end.crc32c != self.running_crc32c || end.end != self.line_number - 2 {
+                return Err(self.damaged_dump_error("the lines before do not match their checksum"));
             }
             return Ok(None);
         }
-        let record =
-            serde_json::from_slice(&self.line).map_err(|e| self.damaged(&e.to_string()))?;
+        let record = serde_json::from_slice(&self.line)
+            .map_err(|e| self.damaged_dump_error(&e.to_string()))?;
         self.add_to_checksum();
         Ok(Some(record))
     }
@@ -275,10 +282,10 @@ struct RecordCounts {
 }
 
 /// Reads a dump to its end before anything is loaded, so that a damaged dump changes nothing.
-fn verify(path: &Path) -> Result<RecordCounts, CliError> {
+fn verify_dump_file(path: &Path) -> Result<RecordCounts, CliError> {
     let (mut dump, _) = DumpReader::open(path)?;
     let mut counts = RecordCounts::default();
-    while let Some(r) = dump.record()? {
+    while let Some(r) = dump.read_record()? {
         counts.records += 1;
         match (r.unstored, r.object.is_some()) {
             (true, true) => counts.reverted += 1,
@@ -290,10 +297,10 @@ fn verify(path: &Path) -> Result<RecordCounts, CliError> {
 }
 
 /// Runs the command `ebb meta load`.
-pub(crate) async fn load(cli: &Target, from: &MetaLoad) -> Result<(), CliError> {
+pub(crate) async fn load(cli: &Target, from: &MetaLoadArgs) -> Result<(), CliError> {
     let spinner = output::spinner(&format!("reading {}", from.file.display()), cli.json);
     let path = from.file.clone();
-    let verified = tokio::task::spawn_blocking(move || verify(&path)).await;
+    let verified = tokio::task::spawn_blocking(move || verify_dump_file(&path)).await;
     spinner.finish_and_clear();
     let counts = verified.map_err(|e| CliError::new(e.to_string()))??;
     if counts.reverted + counts.lost > 0 && !from.give_up_unstored {
@@ -307,10 +314,11 @@ pub(crate) async fn load(cli: &Target, from: &MetaLoad) -> Result<(), CliError> 
     }
     let meta = find::meta(cli)?;
     // Every record is sent to all metadata shards; each shard keeps only the records that it owns.
-    let count = shards(&meta).await?.0;
+    let count = fetch_shard_and_rename_counts(&meta).await?.0;
     let step = async |step: LoadStep, records: Vec<Record>| {
         let load = AdminCall::Load(step, records);
-        let all = (0..count).map(|shard| call_shard(&meta, shard, load.clone(), TIMEOUT));
+        let all = (0..count)
+            .map(|shard| admin_call_to_shard(&meta, shard, load.clone(), LEADER_CALL_TIMEOUT));
         futures::future::try_join_all(all).await
     };
     step(LoadStep::Begin, Vec::new()).await?;
@@ -319,7 +327,7 @@ pub(crate) async fn load(cli: &Target, from: &MetaLoad) -> Result<(), CliError> 
     let (mut dump, _) = DumpReader::open(&from.file)?;
     let mut page = Vec::new();
     loop {
-        let record = dump.record()?;
+        let record = dump.read_record()?;
         let is_last = record.is_none();
         page.extend(record);
         if page.len() == RECORDS_MAX || (is_last && !page.is_empty()) {

@@ -32,10 +32,10 @@ pub(crate) struct S3Config {
 
 /// Starts the servers of a local cluster as new processes of the running `ebb` executable, even if
 /// the executable's file has been moved or replaced.
-pub(crate) struct LocalLaunch;
+pub(crate) struct LocalServerLauncher;
 
 /// Builds the bucket's section of a server's configuration from the cluster's configuration.
-pub(crate) fn bucket(config: &ClusterConfig) -> Result<ebb_bucket::BucketConfig, String> {
+pub(crate) fn bucket_config(config: &ClusterConfig) -> Result<ebb_bucket::BucketConfig, String> {
     let defaults = ebb_bucket::BucketConfig::from_url(&config.bucket)
         .ok_or_else(|| format!("{:?} is not s3://BUCKET[/PREFIX]", config.bucket))?;
     let NewObjects { sse, sse_kms_key_id, storage_class } = config.new_objects.clone();
@@ -61,7 +61,7 @@ pub(crate) fn bucket(config: &ClusterConfig) -> Result<ebb_bucket::BucketConfig,
     })
 }
 
-impl Launch for LocalLaunch {
+impl Launch for LocalServerLauncher {
     fn command(
         &self,
         role: &Role,
@@ -72,10 +72,12 @@ impl Launch for LocalLaunch {
         let bad = |reason: String| ControllerError::BadConfig { path: file.clone(), reason };
         let ready = layout.run(&format!("{}.ready", role.name()));
         let (subcommand, text) = match role {
-            Role::S3 => ("s3", s3_config(layout, config, ready).map_err(bad)?),
-            Role::Meta(id) => ("meta", meta_config(*id, layout, config, ready).map_err(bad)?),
-            Role::Data(name) => ("data", data_config(name, layout, config, ready).map_err(bad)?),
-            Role::Gateway => ("gateway", gateway_config(layout, config, ready).map_err(bad)?),
+            Role::S3 => ("s3", s3_config_toml(layout, config, ready).map_err(bad)?),
+            Role::Meta(id) => ("meta", meta_config_toml(*id, layout, config, ready).map_err(bad)?),
+            Role::Data(name) => {
+                ("data", data_node_config_toml(name, layout, config, ready).map_err(bad)?)
+            }
+            Role::Gateway => ("gateway", gateway_config_toml(layout, config, ready).map_err(bad)?),
         };
         write_atomically(&file, text.as_bytes())?;
         Ok(CommandSpec {
@@ -88,11 +90,15 @@ impl Launch for LocalLaunch {
 
 /// The address for a server's metrics. The system chooses the port, and the server's ready file
 /// names it.
-fn metrics(config: &ClusterConfig) -> Option<SocketAddr> {
+fn server_metrics_address(config: &ClusterConfig) -> Option<SocketAddr> {
     Some(SocketAddr::new(config.metrics_address()?.ip(), 0))
 }
 
-fn s3_config(layout: &Layout, config: &ClusterConfig, ready: PathBuf) -> Result<String, String> {
+fn s3_config_toml(
+    layout: &Layout,
+    config: &ClusterConfig,
+    ready: PathBuf,
+) -> Result<String, String> {
     let listen = format!("{}:{}", config.host, config.s3_port);
     let name = ebb_bucket::BucketConfig::from_url(&config.bucket).map(|b| b.bucket);
     let server = ebb_local_s3::ServerConfig {
@@ -102,11 +108,15 @@ fn s3_config(layout: &Layout, config: &ClusterConfig, ready: PathBuf) -> Result<
         secret_key: config.embedded_secret_key.clone(),
         buckets: name.into_iter().collect(),
     };
-    toml::to_string(&S3Config { ready_file: Some(ready), metrics: metrics(config), server })
-        .map_err(|e| e.to_string())
+    toml::to_string(&S3Config {
+        ready_file: Some(ready),
+        metrics: server_metrics_address(config),
+        server,
+    })
+    .map_err(|e| e.to_string())
 }
 
-fn gateway_config(
+fn gateway_config_toml(
     layout: &Layout,
     config: &ClusterConfig,
     ready: PathBuf,
@@ -121,7 +131,7 @@ fn gateway_config(
         page,
         page_hosts,
         ready_file,
-        metrics: metrics(config),
+        metrics: server_metrics_address(config),
         ..defaults
     })
     .map_err(|e| e.to_string())
@@ -132,7 +142,7 @@ fn gateway_config(
 /// disk).
 const EMBEDDED_REQUEST_VALID_MS: u64 = 15_000;
 
-fn meta_config(
+fn meta_config_toml(
     id: u64,
     layout: &Layout,
     config: &ClusterConfig,
@@ -146,7 +156,7 @@ fn meta_config(
         format!("{}:{}", config.host, voter.port),
         config.cluster.0,
         layout.key(),
-        bucket(config)?,
+        bucket_config(config)?,
     );
     meta.node_id = id;
     meta.join = voter.join;
@@ -154,7 +164,7 @@ fn meta_config(
         let address = |port| format!("{}:{port}", config.host);
         meta.members = voters.iter().map(|v| (v.id.to_string(), address(v.port))).collect();
     }
-    meta.metrics = metrics(config);
+    meta.metrics = server_metrics_address(config);
     meta.ready_file = Some(ready);
     meta.s3_start_timeout_s = S3_START_TIMEOUT_S;
     meta.steal_bucket = config.steal_bucket;
@@ -175,7 +185,7 @@ fn meta_config(
     toml::to_string(&meta).map_err(|e| e.to_string())
 }
 
-fn data_config(
+fn data_node_config_toml(
     name: &str,
     layout: &Layout,
     config: &ClusterConfig,
@@ -210,7 +220,7 @@ fn data_config(
         // A stopping data node needs no time to pass its placement groups to other nodes: the
         // controller stops a node only after draining it, or together with all other nodes.
         hand_over_s: 0,
-        metrics: metrics(config),
+        metrics: server_metrics_address(config),
         ready_file: Some(ready),
     };
     toml::to_string(&node).map_err(|e| e.to_string())

@@ -6,7 +6,7 @@
 //! from the Raft group, and then stopped.
 
 use super::dump;
-use super::ports::free_ports;
+use super::ports::find_free_ports;
 use clap::{Args, Subcommand};
 use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
@@ -22,19 +22,19 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout of one call to the metadata leader. A call that adds a voter also waits while the voter
 /// catches up with the Raft log.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the start of a new server.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+const SERVER_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Total timeout for a new Raft voter to catch up with the leader. It must suffice for the largest
 /// namespace.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3600);
+const VOTER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The command-line arguments of `ebb meta`.
 #[derive(Args, Debug)]
-pub(crate) struct Meta {
+pub(crate) struct MetaArgs {
     /// What to do
     #[command(subcommand)]
     pub subcommand: MetaCommand,
@@ -46,13 +46,13 @@ pub(crate) enum MetaCommand {
     /// List the voters: number, address, role, and how far each is behind
     List,
     /// Start a metadata server and make it a voter; or add one that runs elsewhere
-    Add(MetaAdd),
+    Add(MetaAddArgs),
     /// Remove a voter; a server that `ebb up` started is stopped, and its directory removed
-    Remove(MetaId),
+    Remove(VoterIdArg),
     /// Replace a voter that never comes back, for example because its disk is gone
-    Replace(MetaId),
+    Replace(VoterIdArg),
     /// Write all names, attributes and object keys to a file, while the cluster serves
-    Dump(dump::MetaDump),
+    Dump(dump::MetaDumpArgs),
     /// Load a dump into a new cluster on the same bucket, before its first mount
     #[command(
         long_about = "Makes the namespace from a dump, in a new cluster on the same bucket, before its first mount. \
@@ -61,12 +61,12 @@ pub(crate) enum MetaCommand {
         file is used. A dump doesn't contain data that only data nodes had: such a file goes back to its last object, or \
         is lost if it has none. Then the load needs --give-up-unstored. Repeat an interrupted load to continue it."
     )]
-    Load(dump::MetaLoad),
+    Load(dump::MetaLoadArgs),
 }
 
 /// The command-line arguments of `ebb meta add`.
 #[derive(Args, Debug)]
-pub(crate) struct MetaAdd {
+pub(crate) struct MetaAddArgs {
     /// Address of a server that runs elsewhere (`ebb serve meta` with `join = true`)
     #[arg(long, value_name = "HOST:PORT", requires = "id")]
     pub address: Option<String>,
@@ -77,44 +77,44 @@ pub(crate) struct MetaAdd {
 
 /// The argument of `ebb meta remove` and `ebb meta replace`: which metadata server is meant.
 #[derive(Args, Debug)]
-pub(crate) struct MetaId {
+pub(crate) struct VoterIdArg {
     /// The voter's number in `ebb meta list`
     pub voter: u64,
 }
 
 /// Runs the command `ebb meta`.
-pub(crate) async fn meta(cli: &Target, args: &Meta) -> Result<(), CliError> {
+pub(crate) async fn meta(cli: &Target, args: &MetaArgs) -> Result<(), CliError> {
     match &args.subcommand {
-        MetaCommand::List => list(cli).await,
+        MetaCommand::List => print_voters(cli).await,
         MetaCommand::Dump(to) => dump::dump(cli, to).await,
         MetaCommand::Load(from) => dump::load(cli, from).await,
-        MetaCommand::Add(MetaAdd { address: Some(address), id: Some(id) }) => {
-            add(&find::meta(cli)?, *id, address).await?;
-            print_done(cli, "added", *id)
+        MetaCommand::Add(MetaAddArgs { address: Some(address), id: Some(id) }) => {
+            add_voter(&find::meta(cli)?, *id, address).await?;
+            print_voter_change(cli, "added", *id)
         }
         MetaCommand::Add(_) => {
-            let id = add_local(cli).await?;
-            print_done(cli, "added", id)
+            let id = start_and_add_local_voter(cli).await?;
+            print_voter_change(cli, "added", id)
         }
-        MetaCommand::Remove(MetaId { voter }) => {
-            remove(cli, *voter).await?;
-            print_done(cli, "removed", *voter)
+        MetaCommand::Remove(VoterIdArg { voter }) => {
+            remove_voter(cli, *voter).await?;
+            print_voter_change(cli, "removed", *voter)
         }
-        MetaCommand::Replace(MetaId { voter }) => {
-            let known = shard_voters(&find::meta(cli)?).await?;
+        MetaCommand::Replace(VoterIdArg { voter }) => {
+            let known = fetch_voters_of_all_shards(&find::meta(cli)?).await?;
             if !known.iter().any(|s| s.voter.id == *voter) {
                 return Err(CliError::usage(format!(
                     "there is no voter {voter}: see `ebb meta list`"
                 )));
             }
-            let id = add_local(cli).await?;
-            remove(cli, *voter).await?;
-            print_done(cli, "added", id)
+            let id = start_and_add_local_voter(cli).await?;
+            remove_voter(cli, *voter).await?;
+            print_voter_change(cli, "added", id)
         }
     }
 }
 
-fn print_done(cli: &Target, what: &str, id: u64) -> Result<(), CliError> {
+fn print_voter_change(cli: &Target, what: &str, id: u64) -> Result<(), CliError> {
     if cli.json {
         return output::json(&serde_json::json!({ "voter": id, "done": what }));
     }
@@ -122,8 +122,10 @@ fn print_done(cli: &Target, what: &str, id: u64) -> Result<(), CliError> {
 }
 
 /// Returns the number of metadata shards, and the number of renames between them so far.
-pub(crate) async fn shards(meta: &MetaClient) -> Result<(u8, u64), CliError> {
-    match call(meta, AdminCall::Shards, CALL_TIMEOUT).await? {
+pub(crate) async fn fetch_shard_and_rename_counts(
+    meta: &MetaClient,
+) -> Result<(u8, u64), CliError> {
+    match admin_call_to_first_shard(meta, AdminCall::Shards, CALL_TIMEOUT).await? {
         AdminReply::Shards { count, renames } => Ok((count, renames)),
         other => Err(CliError::new(format!("unexpected reply {other:?}"))),
     }
@@ -149,17 +151,17 @@ impl fmt::Display for Shards {
 
 /// Asks each metadata shard for its leader. Returns `None` if the cluster has only one shard. A
 /// shard that doesn't answer within `timeout` is reported as having no leader.
-pub(crate) async fn several_shards(
+pub(crate) async fn fetch_shard_leaders_if_sharded(
     meta: &MetaClient,
     timeout: Duration,
 ) -> Result<Option<Shards>, CliError> {
-    let (count, renames) = shards(meta).await?;
+    let (count, renames) = fetch_shard_and_rename_counts(meta).await?;
     if count == 1 {
         return Ok(None);
     }
     let mut leaders = Vec::new();
     for shard in 0..count {
-        let reply = tokio::time::timeout(timeout, voters_of(meta, shard)).await;
+        let reply = tokio::time::timeout(timeout, fetch_voters_of_shard(meta, shard)).await;
         let voters = reply.ok().and_then(Result::ok).unwrap_or_default();
         leaders.push(voters.iter().find(|v| v.role == VoterRole::Leader).map(|v| v.id));
     }
@@ -168,17 +170,17 @@ pub(crate) async fn several_shards(
 
 /// Sends an administrative call to the leader of metadata shard 0. Retries while the reply is
 /// `Again` (try again later), for at most `timeout`.
-pub(crate) async fn call(
+pub(crate) async fn admin_call_to_first_shard(
     meta: &MetaClient,
     call: AdminCall,
     timeout: Duration,
 ) -> Result<AdminReply, CliError> {
-    call_shard(meta, 0, call, timeout).await
+    admin_call_to_shard(meta, 0, call, timeout).await
 }
 
 /// Sends an administrative call to the leader of one metadata shard. Retries while the reply is
 /// `Again` (try again later), for at most `timeout`.
-pub(crate) async fn call_shard(
+pub(crate) async fn admin_call_to_shard(
     meta: &MetaClient,
     shard: u8,
     call: AdminCall,
@@ -189,7 +191,7 @@ pub(crate) async fn call_shard(
     loop {
         match meta.call(&Request::Admin(call.clone()), CALL_TIMEOUT).await? {
             Response::Admin(Err(FsError::Again { .. })) if Instant::now() < end => {
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             Response::Admin(Err(FsError::Invalid(why))) => return Err(CliError::new(why)),
             Response::Admin(reply) => return Ok(reply?),
@@ -200,11 +202,11 @@ pub(crate) async fn call_shard(
 
 /// Returns the Raft voters of metadata shard 0, as that shard's leader reports them.
 pub(crate) async fn voters(meta: &MetaClient) -> Result<Vec<VoterStatus>, CliError> {
-    voters_of(meta, 0).await
+    fetch_voters_of_shard(meta, 0).await
 }
 
-async fn voters_of(meta: &MetaClient, shard: u8) -> Result<Vec<VoterStatus>, CliError> {
-    match call_shard(meta, shard, AdminCall::Voters, CALL_TIMEOUT).await? {
+async fn fetch_voters_of_shard(meta: &MetaClient, shard: u8) -> Result<Vec<VoterStatus>, CliError> {
+    match admin_call_to_shard(meta, shard, AdminCall::Voters, CALL_TIMEOUT).await? {
         AdminReply::Voters(voters) => Ok(voters),
         other => Err(CliError::new(format!("unexpected reply {other:?}"))),
     }
@@ -219,11 +221,14 @@ struct ShardVoter {
 }
 
 /// The voters of all metadata shards.
-async fn shard_voters(meta: &MetaClient) -> Result<Vec<ShardVoter>, CliError> {
+async fn fetch_voters_of_all_shards(meta: &MetaClient) -> Result<Vec<ShardVoter>, CliError> {
     let mut shard_voters = Vec::new();
-    for shard in 0..shards(meta).await?.0 {
+    for shard in 0..fetch_shard_and_rename_counts(meta).await?.0 {
         shard_voters.extend(
-            voters_of(meta, shard).await?.into_iter().map(|voter| ShardVoter { shard, voter }),
+            fetch_voters_of_shard(meta, shard)
+                .await?
+                .into_iter()
+                .map(|voter| ShardVoter { shard, voter }),
         );
     }
     Ok(shard_voters)
@@ -231,26 +236,30 @@ async fn shard_voters(meta: &MetaClient) -> Result<Vec<ShardVoter>, CliError> {
 
 /// A metadata server that votes in several metadata shards.
 #[derive(Debug)]
-struct Server {
+struct MetaServerSummary {
     id: u64,
     address: String,
     /// The metadata shards of which this server is the Raft leader.
-    leads: Vec<u8>,
+    led_shards: Vec<u8>,
     /// The metadata shards in which this server is a Raft voter.
-    votes: Vec<u8>,
+    voting_shards: Vec<u8>,
     /// Milliseconds since a Raft leader last heard from this server: the maximum over the server's
     /// metadata shards. `None`: the leader of one of these shards has never heard from the server.
     heard_ms: Option<u64>,
 }
 
-impl fmt::Display for Server {
+impl fmt::Display for MetaServerSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |shards: &[u8]| match shards {
             [] => "none".to_owned(),
             _ => shards.iter().map(u8::to_string).collect::<Vec<_>>().join(", "),
         };
-        let (votes, leads) = (list(&self.votes), list(&self.leads));
-        write!(f, "voter {:<3} {}, votes in shards {votes}; leads {leads}", self.id, self.address)?;
+        let (voting_shards, led_shards) = (list(&self.voting_shards), list(&self.led_shards));
+        write!(
+            f,
+            "voter {:<3} {}, votes in shards {voting_shards}; leads {led_shards}",
+            self.id, self.address
+        )?;
         match self.heard_ms {
             Some(ms) if ms < 1_000 => Ok(()),
             Some(ms) => write!(f, "; NO CONTACT for {}", output::age(ms)),
@@ -260,25 +269,31 @@ impl fmt::Display for Server {
 }
 
 /// Groups the voters of all metadata shards by server. The map's key is the server's id.
-fn servers(shard_voters: &[ShardVoter]) -> BTreeMap<u64, Server> {
-    let mut servers: BTreeMap<u64, Server> = BTreeMap::new();
+fn group_voters_by_server(shard_voters: &[ShardVoter]) -> BTreeMap<u64, MetaServerSummary> {
+    let mut servers: BTreeMap<u64, MetaServerSummary> = BTreeMap::new();
     for ShardVoter { shard, voter } in shard_voters {
         let (id, address) = (voter.id, voter.address.clone());
-        let new = || Server { id, address, leads: vec![], votes: vec![], heard_ms: Some(0) };
+        let new = || MetaServerSummary {
+            id,
+            address,
+            led_shards: vec![],
+            voting_shards: vec![],
+            heard_ms: Some(0),
+        };
         let server = servers.entry(id).or_insert_with(new);
         server.heard_ms = server.heard_ms.zip(voter.heard_ms).map(|(a, b)| a.max(b));
         if voter.role == VoterRole::Leader {
-            server.leads.push(*shard);
+            server.led_shards.push(*shard);
         }
         if voter.role != VoterRole::Learner {
-            server.votes.push(*shard);
+            server.voting_shards.push(*shard);
         }
     }
     servers
 }
 
 /// Formats a Raft voter as a line of `ebb meta list`: id, role, address and replication lag.
-pub(crate) fn describe(v: &VoterStatus) -> String {
+pub(crate) fn describe_voter(v: &VoterStatus) -> String {
     let role = match v.role {
         VoterRole::Leader => "leader",
         VoterRole::Follower => "follower",
@@ -294,26 +309,28 @@ pub(crate) fn describe(v: &VoterStatus) -> String {
     format!("voter {:<3} {role:<8} {}{state}", v.id, v.address)
 }
 
-async fn list(cli: &Target) -> Result<(), CliError> {
+async fn print_voters(cli: &Target) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
-    let shard_voters = shard_voters(&meta).await?;
+    let shard_voters = fetch_voters_of_all_shards(&meta).await?;
     if cli.json {
         return output::json(&shard_voters);
     }
     if shard_voters.iter().any(|s| s.shard > 0) {
-        return servers(&shard_voters).values().try_for_each(|s| output::line(&s.to_string()));
+        return group_voters_by_server(&shard_voters)
+            .values()
+            .try_for_each(|s| output::line(&s.to_string()));
     }
-    shard_voters.iter().try_for_each(|s| output::line(&describe(&s.voter)))
+    shard_voters.iter().try_for_each(|s| output::line(&describe_voter(&s.voter)))
 }
 
-async fn add(meta: &MetaClient, id: u64, address: &str) -> Result<(), CliError> {
+async fn add_voter(meta: &MetaClient, id: u64, address: &str) -> Result<(), CliError> {
     let add = AdminCall::AddVoter { id, address: address.to_owned() };
-    call(meta, add, CATCH_UP_TIMEOUT).await.map(drop)
+    admin_call_to_first_shard(meta, add, VOTER_CATCH_UP_TIMEOUT).await.map(drop)
 }
 
 /// Reads the voters file, which lists a local cluster's metadata servers. If the file is missing,
 /// the cluster has a single metadata server.
-fn load_voters(layout: &Layout) -> Result<Voters, CliError> {
+fn load_voters_file(layout: &Layout) -> Result<Voters, CliError> {
     if let Some(voters) = Voters::load(layout)? {
         return Ok(voters);
     }
@@ -327,7 +344,7 @@ fn load_voters(layout: &Layout) -> Result<Voters, CliError> {
 
 /// Has the local controller start a new metadata server, and adds that server as a Raft voter.
 /// Returns the server's id.
-async fn add_local(cli: &Target) -> Result<u64, CliError> {
+async fn start_and_add_local_voter(cli: &Target) -> Result<u64, CliError> {
     if cli.cluster.is_some() {
         return Err(CliError::usage(
             "only the cluster in --dir can start a server here: run `ebb serve meta` with `join = true` on \
@@ -336,10 +353,11 @@ async fn add_local(cli: &Target) -> Result<u64, CliError> {
     }
     let layout = find::layout(cli)?;
     let meta = find::meta(cli)?;
-    let highest_id = shard_voters(&meta).await?.iter().map(|s| s.voter.id).max().unwrap_or(0);
+    let highest_id =
+        fetch_voters_of_all_shards(&meta).await?.iter().map(|s| s.voter.id).max().unwrap_or(0);
     let host = layout.load()?.host;
-    let port = free_ports(&host, 1)?[0];
-    let mut all = load_voters(&layout)?;
+    let port = find_free_ports(&host, 1)?[0];
+    let mut all = load_voters_file(&layout)?;
     all.mark_bootstrapped();
     let new = all.add(port, highest_id);
     all.save(&layout)?;
@@ -347,17 +365,18 @@ async fn add_local(cli: &Target) -> Result<u64, CliError> {
     let added = async {
         wait_until_ready(&layout, new.id).await?;
         spinner.set_message("the new server catches up");
-        add(&meta, new.id, &format!("{host}:{port}")).await
+        add_voter(&meta, new.id, &format!("{host}:{port}")).await
     };
     let added = added.await;
     spinner.finish_and_clear();
     if let Err(e) = added {
         // The server may have become a Raft voter in spite of the error. In that case leave it
         // running; the operator can remove it with `ebb meta remove`.
-        let is_voter =
-            shard_voters(&meta).await.is_ok_and(|all| all.iter().any(|s| s.voter.id == new.id));
+        let is_voter = fetch_voters_of_all_shards(&meta)
+            .await
+            .is_ok_and(|all| all.iter().any(|s| s.voter.id == new.id));
         if !is_voter {
-            remove_from_file(&layout, new.id)?;
+            remove_from_voters_file(&layout, new.id)?;
         }
         return Err(e);
     }
@@ -366,7 +385,7 @@ async fn add_local(cli: &Target) -> Result<u64, CliError> {
 
 async fn wait_until_ready(layout: &Layout, id: u64) -> Result<(), CliError> {
     let name = process_name(id);
-    let end = Instant::now() + START_TIMEOUT;
+    let end = Instant::now() + SERVER_START_TIMEOUT;
     while !layout.run(&format!("{name}.ready")).exists() {
         if let Ok(message) = std::fs::read_to_string(layout.run(&format!("{name}.failed"))) {
             let message = message.split_once('\n').map_or(message.as_str(), |w| w.1).to_owned();
@@ -378,28 +397,28 @@ async fn wait_until_ready(layout: &Layout, id: u64) -> Result<(), CliError> {
                 layout.log(&name).display()
             )));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
 /// Removes a metadata server from the local cluster's voters file, so that the controller stops the
 /// server's process.
-fn remove_from_file(layout: &Layout, id: u64) -> Result<(), CliError> {
+fn remove_from_voters_file(layout: &Layout, id: u64) -> Result<(), CliError> {
     let Some(mut all) = Voters::load(layout)? else { return Ok(()) };
     all.voters.retain(|v| v.id != id);
     Ok(all.save(layout)?)
 }
 
-async fn remove(cli: &Target, id: u64) -> Result<(), CliError> {
+async fn remove_voter(cli: &Target, id: u64) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
-    call(&meta, AdminCall::RemoveVoter { id }, CALL_TIMEOUT).await?;
+    admin_call_to_first_shard(&meta, AdminCall::RemoveVoter { id }, CALL_TIMEOUT).await?;
     if cli.cluster.is_none() {
         let layout = find::layout(cli)?;
-        let mut all = load_voters(&layout)?;
+        let mut all = load_voters_file(&layout)?;
         all.mark_bootstrapped();
         all.save(&layout)?;
-        remove_from_file(&layout, id)?;
+        remove_from_voters_file(&layout, id)?;
     }
     Ok(())
 }

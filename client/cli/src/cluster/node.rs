@@ -13,13 +13,13 @@ use serde::Serialize;
 use std::time::Duration;
 
 /// Timeout of a call that may wait for running uploads to S3.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const NODE_CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Pause between two status requests while `ebb node drain --wait` waits for the node to leave.
-const POLL: Duration = Duration::from_millis(100);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The command-line arguments of `ebb node`.
 #[derive(Args, Debug)]
-pub(crate) struct Node {
+pub(crate) struct NodeArgs {
     /// What to do
     #[command(subcommand)]
     pub subcommand: NodeCommand,
@@ -39,12 +39,12 @@ pub(crate) enum NodeCommand {
         wait: bool,
     },
     /// Show the files at risk on a node that never comes back; with --yes, give the node up
-    Abandon(NodeAbandon),
+    Abandon(NodeAbandonArgs),
 }
 
 /// The command-line arguments of `ebb node abandon`.
 #[derive(Args, Debug)]
-pub(crate) struct NodeAbandon {
+pub(crate) struct NodeAbandonArgs {
     /// The node's number in `ebb node list`; the node must be cut off
     pub node: u32,
     /// GIVE UP data that only this node has: its files go back to their objects in S3, or are lost
@@ -71,11 +71,11 @@ struct NodeRow {
 }
 
 /// Runs the command `ebb node`.
-pub(crate) async fn node(cli: &Target, args: &Node) -> Result<(), CliError> {
+pub(crate) async fn node(cli: &Target, args: &NodeArgs) -> Result<(), CliError> {
     match &args.subcommand {
-        NodeCommand::List => list(cli).await,
-        NodeCommand::Drain { node, wait } => drain(cli, node, *wait).await,
-        NodeCommand::Abandon(args) => abandon(cli, args).await,
+        NodeCommand::List => print_nodes(cli).await,
+        NodeCommand::Drain { node, wait } => drain_node(cli, node, *wait).await,
+        NodeCommand::Abandon(args) => abandon_node(cli, args).await,
     }
 }
 
@@ -105,7 +105,7 @@ fn node_rows(s: &ClusterStatus) -> Vec<NodeRow> {
     nodes
 }
 
-async fn list(cli: &Target) -> Result<(), CliError> {
+async fn print_nodes(cli: &Target) -> Result<(), CliError> {
     let nodes = node_rows(&status_within(&find::meta(cli)?, STATUS_TIMEOUT).await?);
     if cli.json {
         return output::json(&nodes);
@@ -132,7 +132,7 @@ async fn list(cli: &Target) -> Result<(), CliError> {
     Ok(())
 }
 
-async fn drain(cli: &Target, name: &str, wait: bool) -> Result<(), CliError> {
+async fn drain_node(cli: &Target, name: &str, wait: bool) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     let mut status = status_within(&meta, STATUS_TIMEOUT).await?;
     let by_number = || Some(status.map.node(NodeId(name.parse().ok()?))?.id);
@@ -160,8 +160,8 @@ async fn drain(cli: &Target, name: &str, wait: bool) -> Result<(), CliError> {
         let (groups, dirty) = (row.groups, output::bytes(row.dirty_bytes));
         let s3 = if status.s3_failing { "; S3 fails, see `ebb status`" } else { "" };
         spinner.set_message(format!("node {name} still has {groups} groups, {dirty} dirty{s3}"));
-        tokio::time::sleep(POLL).await;
-        status = status_within(&meta, TIMEOUT).await?;
+        tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+        status = status_within(&meta, NODE_CALL_TIMEOUT).await?;
     }
     spinner.finish_and_clear();
     match cli.json {
@@ -171,9 +171,9 @@ async fn drain(cli: &Target, name: &str, wait: bool) -> Result<(), CliError> {
     }
 }
 
-async fn abandon(cli: &Target, args: &NodeAbandon) -> Result<(), CliError> {
+async fn abandon_node(cli: &Target, args: &NodeAbandonArgs) -> Result<(), CliError> {
     let call = AdminCall::Abandon { node: NodeId(args.node), yes: args.yes };
-    let report = match find::meta(cli)?.call(&Request::Admin(call), TIMEOUT).await {
+    let report = match find::meta(cli)?.call(&Request::Admin(call), NODE_CALL_TIMEOUT).await {
         Ok(Response::Admin(Ok(AdminReply::Abandoned(report)))) => report,
         Ok(Response::Admin(Err(FsError::Invalid(why)))) => return Err(CliError::new(why)),
         Ok(Response::Admin(Err(e))) => return Err(CliError::new(e.to_string())),
@@ -183,10 +183,10 @@ async fn abandon(cli: &Target, args: &NodeAbandon) -> Result<(), CliError> {
     if cli.json {
         return output::json(&report);
     }
-    print_report(args.node, &report)
+    print_abandon_report(args.node, &report)
 }
 
-fn print_report(node: u32, r: &AbandonReport) -> Result<(), CliError> {
+fn print_abandon_report(node: u32, r: &AbandonReport) -> Result<(), CliError> {
     for f in &r.files {
         let what = match f.stored_bytes {
             Some(stored) => format!(

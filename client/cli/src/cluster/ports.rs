@@ -7,22 +7,22 @@ use std::net::SocketAddr;
 /// The range in which free ports for servers are searched. It is below the ephemeral ports (Linux:
 /// from 32768, IANA: from 49152), because the kernel could give an ephemeral port to another
 /// program before the server listens, or while the cluster is down.
-const SERVER_PORTS: std::ops::Range<u16> = 20_000..32_000;
+const SERVER_PORT_RANGE: std::ops::Range<u16> = 20_000..32_000;
 
 /// Maximum number of ports that are probed for each free port that is needed.
-const PORT_TRIES: usize = 1_000;
+const PROBES_PER_PORT_MAX: usize = 1_000;
 
 /// Finds `n` ports on `host` on which no process listens. Ports are chosen in advance, because
 /// metadata servers must know each other's ports before they start.
-pub(crate) fn free_ports(host: &str, n: usize) -> Result<Vec<u16>, CliError> {
+pub(crate) fn find_free_ports(host: &str, n: usize) -> Result<Vec<u16>, CliError> {
     let failed = |e: std::io::Error| CliError::usage(format!("--address {host}: {e}"));
     let mut random = [0; 2];
     getrandom::fill(&mut random).map_err(|e| CliError::usage(format!("random numbers: {e}")))?;
     let first = usize::from(u16::from_le_bytes(random));
     // All listeners stay open until the end, so that the ports differ.
     let mut listeners: Vec<std::net::TcpListener> = Vec::new();
-    let mut tries = (0..PORT_TRIES * n).map(|i| {
-        let port = SERVER_PORTS.start + ((first + i) % SERVER_PORTS.len()) as u16;
+    let mut tries = (0..PROBES_PER_PORT_MAX * n).map(|i| {
+        let port = SERVER_PORT_RANGE.start + ((first + i) % SERVER_PORT_RANGE.len()) as u16;
         std::net::TcpListener::bind((host, port))
     });
     while listeners.len() < n {
@@ -58,7 +58,7 @@ pub(crate) fn choose_metrics_port(
             // don't listen yet. Exclude those ports.
             let taken =
                 [voter_ports, &[config.s3_port, config.gateway_port, config.page_port]].concat();
-            let free = free_ports(&address.ip().to_string(), taken.len() + 1)?;
+            let free = find_free_ports(&address.ip().to_string(), taken.len() + 1)?;
             config.metrics_port = free.into_iter().find(|p| !taken.contains(p)).unwrap_or(0);
         }
     }

@@ -15,18 +15,18 @@ use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
-const POLL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time within which the controller sends an automatic sizing decision after reading the cluster's
 /// status. So a decision from before `ebb scale` can overwrite the node count that the command has
 /// set only for this long.
-const RACE_WINDOW: Duration = Duration::from_secs(1);
+const STALE_SIZING_DECISION_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// The command-line arguments of `ebb scale`.
 #[derive(Args, Debug)]
-pub(crate) struct Scale {
+pub(crate) struct ScaleArgs {
     /// A fixed number of data nodes (0: until a client needs one), or `auto`: the load decides
-    #[arg(value_name = "N|auto", value_parser = parse_nodes)]
-    pub nodes: Nodes,
+    #[arg(value_name = "N|auto", value_parser = parse_node_count)]
+    pub nodes: RequestedNodeCount,
     /// With auto: fewest data nodes
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub min: u32,
@@ -46,22 +46,24 @@ pub(crate) struct Scale {
 
 /// The argument of `ebb scale`: a fixed number of data nodes, or automatic sizing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Nodes {
+pub(crate) enum RequestedNodeCount {
     Number(u32),
     Auto,
 }
 
-fn parse_nodes(text: &str) -> Result<Nodes, String> {
+fn parse_node_count(text: &str) -> Result<RequestedNodeCount, String> {
     match text {
-        "auto" => Ok(Nodes::Auto),
-        _ => text.parse().map(Nodes::Number).map_err(|_| "a number, or auto".to_owned()),
+        "auto" => Ok(RequestedNodeCount::Auto),
+        _ => {
+            text.parse().map(RequestedNodeCount::Number).map_err(|_| "a number, or auto".to_owned())
+        }
     }
 }
 
 /// Returns the administrative call that sets the number of data nodes. The call turns automatic
 /// sizing off, except for zero nodes: then automatic sizing stays on, unless it would start a node
 /// again at once.
-pub(crate) fn call_to_scale(status: &ClusterStatus, nodes: u32) -> AdminCall {
+pub(crate) fn admin_call_for_node_count(status: &ClusterStatus, nodes: u32) -> AdminCall {
     let allows_zero = status.sizing.as_ref().is_some_and(|(s, _)| s.min == 0 && !s.dry_run);
     match nodes == 0 && status.jobs.jobs == 0 && allows_zero {
         true => AdminCall::Resize { nodes, reason: "`ebb scale 0` stops the nodes".into() },
@@ -70,18 +72,18 @@ pub(crate) fn call_to_scale(status: &ClusterStatus, nodes: u32) -> AdminCall {
 }
 
 /// Runs the command `ebb scale`.
-pub(crate) async fn scale(cli: &Target, args: &Scale) -> Result<(), CliError> {
+pub(crate) async fn scale(cli: &Target, args: &ScaleArgs) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     let local = local_layout(cli);
     let nodes = match args.nodes {
-        Nodes::Number(_) if args.min > 0 || args.max > 0 || args.dry_run => {
+        RequestedNodeCount::Number(_) if args.min > 0 || args.max > 0 || args.dry_run => {
             return Err(CliError::usage("--min, --max and --dry-run are for `ebb scale auto`"));
         }
-        Nodes::Number(nodes) => nodes,
-        Nodes::Auto if args.wait => {
+        RequestedNodeCount::Number(nodes) => nodes,
+        RequestedNodeCount::Auto if args.wait => {
             return Err(CliError::usage("--wait is for a number of nodes: auto never ends"));
         }
-        Nodes::Auto => {
+        RequestedNodeCount::Auto => {
             check_capacity_if_local(local.as_ref(), args.min)?;
             let sizing = Sizing { min: args.min, max: args.max, dry_run: args.dry_run };
             admin_within(&meta, AdminCall::Size(sizing), STATUS_TIMEOUT).await?;
@@ -94,7 +96,7 @@ pub(crate) async fn scale(cli: &Target, args: &Scale) -> Result<(), CliError> {
     check_capacity_if_local(local.as_ref(), nodes)?;
     let before = status_within(&meta, STATUS_TIMEOUT).await?;
     let sizing = before.sizing.as_ref().map(|(sizing, _)| *sizing);
-    let call = call_to_scale(&before, nodes);
+    let call = admin_call_for_node_count(&before, nodes);
     let sizing_stays_on = matches!(call, AdminCall::Resize { .. });
     admin_within(&meta, call.clone(), STATUS_TIMEOUT).await?;
     match (sizing, sizing_stays_on) {
@@ -117,12 +119,15 @@ pub(crate) async fn scale(cli: &Target, args: &Scale) -> Result<(), CliError> {
             Ok(s) => s,
             Err(e) if started.elapsed() < Duration::from_secs(args.deadline) => {
                 tracing::debug!(error = %e, "asking again");
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
             Err(e) => return Err(e.into()),
         };
-        if sizing_stays_on && s.desired_nodes > 0 && started.elapsed() < RACE_WINDOW {
+        if sizing_stays_on
+            && s.desired_nodes > 0
+            && started.elapsed() < STALE_SIZING_DECISION_DELAY_MAX
+        {
             // An automatic sizing decision from before this command has overwritten the node count,
             // so set the count again.
             admin_within(&meta, call.clone(), STATUS_TIMEOUT).await?;
@@ -140,7 +145,9 @@ pub(crate) async fn scale(cli: &Target, args: &Scale) -> Result<(), CliError> {
         let is_done =
             active == nodes as usize && none_drains && placed == groups && s.moves.is_empty();
         let remaining = Duration::from_secs(args.deadline).saturating_sub(started.elapsed());
-        if is_done && (nodes > 0 || s.dirty_inodes == 0 || flushes_within(&meta, remaining).await) {
+        if is_done
+            && (nodes > 0 || s.dirty_inodes == 0 || try_flush_all_within(&meta, remaining).await)
+        {
             spinner.finish_and_clear();
             let ms = started.elapsed().as_millis() as u64;
             if cli.json {
@@ -170,14 +177,14 @@ pub(crate) async fn scale(cli: &Target, args: &Scale) -> Result<(), CliError> {
                 args.deadline, s.dirty_inodes, before.desired_nodes
             )));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Flushes all dirty files to S3, and returns whether that succeeded within `limit`. Scaling to
 /// zero data nodes needs this flush, because inline data (the content of small files) is on the
 /// metadata servers, and draining the nodes doesn't flush it (R142).
-async fn flushes_within(meta: &MetaClient, limit: Duration) -> bool {
+async fn try_flush_all_within(meta: &MetaClient, limit: Duration) -> bool {
     let flush = tokio::time::timeout(limit, flush_subtrees(meta, &[InodeId::ROOT], true));
     matches!(flush.await, Ok(Ok(report)) if report.remaining == 0)
 }

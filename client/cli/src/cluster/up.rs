@@ -1,8 +1,8 @@
 //! `ebb up`: starts a whole cluster on this machine.
 
-use super::down::{Down, down};
+use super::down::{DownArgs, down};
 use super::local::check_capacity;
-use super::ports::free_ports;
+use super::ports::find_free_ports;
 use clap::Args;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::{Target, maybe_empty, parse_bytes};
@@ -26,17 +26,17 @@ use std::process::Stdio;
 use std::time::Duration;
 
 /// Timeout for the start of a cluster. Formatting the devices takes most of it.
-const START_TIMEOUT: Duration = Duration::from_secs(180);
-const POLL: Duration = Duration::from_millis(100);
+const CLUSTER_START_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum size in bytes of a data node's device: enough for the node's journal and checkpoints,
 /// and for some data.
-const NODE_CAPACITY_MIN: u64 = 256 << 20;
+const NODE_CAPACITY_BYTES_MIN: u64 = 256 << 20;
 /// Default of `--size`: the device space of each data node, in bytes.
-const NODE_CAPACITY: u64 = 2 << 30;
+const NODE_CAPACITY_BYTES_DEFAULT: u64 = 2 << 30;
 
 /// The command-line arguments of `ebb up`.
 #[derive(Args, Debug)]
-pub(crate) struct Up {
+pub(crate) struct UpArgs {
     /// s3://BUCKET[/PREFIX]; default: an embedded S3 server
     #[arg(long, value_name = "S3-URL")]
     pub bucket: Option<String>,
@@ -84,7 +84,7 @@ pub(crate) struct Up {
 }
 
 /// Runs the command `ebb up`: starts the local cluster, or attaches to it if it is already running.
-pub(crate) async fn up(cli: &Target, args: &Up) -> Result<(), CliError> {
+pub(crate) async fn up(cli: &Target, args: &UpArgs) -> Result<(), CliError> {
     // Refuse the options that name another cluster or credential. With them, `--mount` would mount
     // that other cluster, and Ctrl-C would shut it down.
     if cli.cluster.is_some() || cli.key_file.is_some() || ebb_cli::find::token(cli)?.is_some() {
@@ -97,18 +97,18 @@ pub(crate) async fn up(cli: &Target, args: &Up) -> Result<(), CliError> {
             "a cluster starts with at least one data node: use --nodes 1 or more; later `ebb scale 0` stops them",
         ));
     }
-    if args.size.is_some_and(|size| size < NODE_CAPACITY_MIN) {
+    if args.size.is_some_and(|size| size < NODE_CAPACITY_BYTES_MIN) {
         return Err(CliError::usage(format!(
             "--size must be at least {}",
-            output::bytes(NODE_CAPACITY_MIN)
+            output::bytes(NODE_CAPACITY_BYTES_MIN)
         )));
     }
     if let Some(dir) = &args.mount {
-        crate::mount::commands::prepare(dir)?;
+        crate::mount::commands::prepare_mount_point(dir)?;
     }
     let layout = find::layout(cli)?;
     refuse_gateway_credentials(args, &layout)?;
-    let (config, is_new) = configure(args, &layout)?;
+    let (config, is_new) = load_or_create_config(args, &layout)?;
     let spinner = output::spinner("starting", cli.json);
     let mut started = start_controller(&layout)?;
     let progress = |what: &str| spinner.set_message(what.to_owned());
@@ -119,7 +119,7 @@ pub(crate) async fn up(cli: &Target, args: &Up) -> Result<(), CliError> {
         Ok(status) => status,
         Err(e) => {
             if started {
-                undo_start(&layout, is_new).await;
+                undo_failed_start(&layout, is_new).await;
             }
             return Err(e);
         }
@@ -155,15 +155,18 @@ pub(crate) async fn up(cli: &Target, args: &Up) -> Result<(), CliError> {
     if let Some(dir) = &args.mount {
         crate::mount::commands::unmount(dir, false)?;
     }
-    down(cli, &Down { keep: false, abandon: false, end_jobs: false, timeout: 60 }).await
+    down(cli, &DownArgs { keep: false, abandon: false, end_jobs: false, timeout: 60 }).await
 }
 
 /// Loads the cluster's configuration and applies `args` to it, or creates the configuration if the
 /// directory has no cluster. Returns the configuration, and whether it was newly created.
-fn configure(args: &Up, layout: &Layout) -> Result<(ClusterConfig, bool), CliError> {
+fn load_or_create_config(
+    args: &UpArgs,
+    layout: &Layout,
+) -> Result<(ClusterConfig, bool), CliError> {
     let tuning = args.config.as_deref().map(Tuning::read).transpose()?;
     if !layout.exists() {
-        return Ok((create(args, tuning.unwrap_or_default(), layout)?, true));
+        return Ok((create_cluster_dir(args, tuning.unwrap_or_default(), layout)?, true));
     }
     let before = layout.load()?;
     let dir = layout.dir().display();
@@ -180,7 +183,7 @@ fn configure(args: &Up, layout: &Layout) -> Result<(ClusterConfig, bool), CliErr
     if args.size.is_some_and(|size| size != before.node_capacity_bytes) {
         return immutable("the size", output::bytes(before.node_capacity_bytes));
     }
-    if args.address.is_some() && address(args)?.0 != before.host {
+    if args.address.is_some() && parse_address_option(args)?.0 != before.host {
         return immutable("the address", before.host);
     }
     let voters = before.voters().len();
@@ -224,7 +227,7 @@ fn configure(args: &Up, layout: &Layout) -> Result<(ClusterConfig, bool), CliErr
 }
 
 /// Checks that the settings fit together, for new and existing clusters.
-fn check_settings(args: &Up, config: &ClusterConfig, servers: usize) -> Result<(), CliError> {
+fn check_settings(args: &UpArgs, config: &ClusterConfig, servers: usize) -> Result<(), CliError> {
     let Tuning { min_in_sync, meta_shards, meta_voters, .. } = config.tuning;
     let voters_per_shard = usize::from(meta_voters);
     let why = if min_in_sync > config.replicas {
@@ -253,14 +256,18 @@ fn check_settings(args: &Up, config: &ClusterConfig, servers: usize) -> Result<(
 }
 
 /// Makes the directory of a new cluster.
-fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, CliError> {
+fn create_cluster_dir(
+    args: &UpArgs,
+    tuning: Tuning,
+    layout: &Layout,
+) -> Result<ClusterConfig, CliError> {
     let voters = usize::from(args.meta.unwrap_or(1));
     let replicas = args.replicas.unwrap_or(1);
     let bucket = args.bucket.clone().unwrap_or_else(|| "s3://ebb".into());
     if ebb_bucket::BucketConfig::from_url(&bucket).is_none() {
         return Err(CliError::usage(format!("{bucket:?} is not s3://BUCKET[/PREFIX]")));
     }
-    let (host, meta_port) = address(args)?;
+    let (host, meta_port) = parse_address_option(args)?;
     if let Err(e) = std::net::TcpListener::bind((host.as_str(), meta_port)) {
         return Err(CliError::usage(format!(
             "--address {host}:{meta_port}: {e}: give an address of this machine and a free port; \
@@ -272,7 +279,7 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
         getrandom::fill(&mut bytes).map_err(|e| CliError::new(format!("no randomness: {e}")))?;
         Ok(bytes)
     };
-    let mut ports = free_ports(&host, voters + 3)?;
+    let mut ports = find_free_ports(&host, voters + 3)?;
     let page_port = ports.pop().unwrap_or(0);
     let gateway_port = ports.pop().unwrap_or(0);
     let s3_port = ports.pop().filter(|_| args.bucket.is_none()).unwrap_or(0);
@@ -295,7 +302,7 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
         // them.
         automatic: args.nodes.is_none()
             && (!tuning.nodes_elsewhere || tuning.exec != Path::new("")),
-        node_capacity_bytes: args.size.unwrap_or(NODE_CAPACITY),
+        node_capacity_bytes: args.size.unwrap_or(NODE_CAPACITY_BYTES_DEFAULT),
         host,
         meta_port: ports.first().copied().unwrap_or(meta_port),
         s3_port,
@@ -332,7 +339,7 @@ fn create(args: &Up, tuning: Tuning, layout: &Layout) -> Result<ClusterConfig, C
 }
 
 /// Host and port of `--address`; port 0 means any free port.
-fn address(args: &Up) -> Result<(String, u16), CliError> {
+fn parse_address_option(args: &UpArgs) -> Result<(String, u16), CliError> {
     let address = args.address.as_deref().unwrap_or("127.0.0.1");
     let without_port = || Ok((address.to_owned(), 0));
     // An IPv6 address contains colons; with a port it is in brackets.
@@ -348,12 +355,12 @@ fn address(args: &Up) -> Result<(String, u16), CliError> {
 /// Stops the servers that a failed `ebb up` left running. If that `ebb up` created the cluster
 /// (`is_new`), also removes the configuration file, so that the next attempt may name another
 /// bucket. Older data in the directory stays.
-async fn undo_start(layout: &Layout, is_new: bool) {
+async fn undo_failed_start(layout: &Layout, is_new: bool) {
     if let Some(pid) = process::running_pid(layout, "controller") {
         let _ = kill(pid, Signal::SIGTERM);
         let deadline = Instant::now() + Duration::from_secs(30);
         while process::running_pid(layout, "controller").is_some() && Instant::now() < deadline {
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     if is_new {
@@ -376,7 +383,7 @@ fn start_controller(layout: &Layout) -> Result<bool, CliError> {
         .and_then(|f| Ok((f.try_clone()?, f)))
         .map_err(|e| CliError::new(format!("{}: {e}", layout.log("controller").display())))?;
     let _ = std::fs::remove_file(layout.endpoints());
-    clear_failures(layout);
+    remove_failure_files(layout);
     program::command(program)
         .args(["serve", "controller"])
         .arg(layout.dir())
@@ -452,21 +459,21 @@ async fn wait_until_serving(
             let message = process::last_log_line(layout, "controller");
             return Err(CliError::new(format!("the controller does not start: {message}")));
         }
-        if let Some((name, message)) = failed_server(layout, &voters) {
-            return Err(start_error(layout, &name, &message));
+        if let Some((name, message)) = find_failed_server(layout, &voters) {
+            return Err(server_start_error(layout, &name, &message));
         }
-        if started_at.elapsed() > START_TIMEOUT {
+        if started_at.elapsed() > CLUSTER_START_TIMEOUT {
             return Err(CliError::new(format!(
                 "the cluster does not start: {last_state} (logs: {})",
                 layout.dir().join("log").display()
             )));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Removes the `.failed` files, in which servers reported why an earlier start failed.
-fn clear_failures(layout: &Layout) {
+fn remove_failure_files(layout: &Layout) {
     for entry in std::fs::read_dir(layout.dir().join("run")).into_iter().flatten().flatten() {
         if entry.path().extension().is_some_and(|e| e == "failed") {
             let _ = std::fs::remove_file(entry.path());
@@ -477,7 +484,7 @@ fn clear_failures(layout: &Layout) {
 /// Returns the name and the error of a server that failed to start, from the `.failed` file that
 /// the server wrote. A metadata server's failure is ignored while the other metadata servers are a
 /// majority, unless the cause concerns all of them (S3, the bucket).
-fn failed_server(layout: &Layout, voters: &[String]) -> Option<(String, String)> {
+fn find_failed_server(layout: &Layout, voters: &[String]) -> Option<(String, String)> {
     let dir = std::fs::read_dir(layout.dir().join("run")).ok()?;
     let mut failed_voters = Vec::new();
     for entry in dir.flatten() {
@@ -503,7 +510,7 @@ fn failed_server(layout: &Layout, voters: &[String]) -> Option<(String, String)>
 
 /// Builds the error for a server that does not start. `message` is the content of the server's
 /// `.failed` file, whose first line is the server's exit code.
-fn start_error(layout: &Layout, name: &str, message: &str) -> CliError {
+fn server_start_error(layout: &Layout, name: &str, message: &str) -> CliError {
     let (code, message) = message.split_once('\n').unwrap_or(("1", message));
     CliError::with_code(
         format!("{name} does not start: {} (log: {})", message.trim(), layout.log(name).display()),
@@ -517,7 +524,7 @@ fn print_summary(
     config: &ClusterConfig,
     status: &ClusterStatus,
     started: bool,
-    args: &Up,
+    args: &UpArgs,
 ) -> Result<(), CliError> {
     let page = crate::users::page_link::operator_link(layout);
     if cli.json {
@@ -572,7 +579,7 @@ fn print_summary(
 
 /// Refuses to start servers in a shell whose AWS variables come from `ebb env`. Those credentials
 /// are for the gateway, but the servers would use them for the S3 bucket.
-fn refuse_gateway_credentials(args: &Up, layout: &Layout) -> Result<(), CliError> {
+fn refuse_gateway_credentials(args: &UpArgs, layout: &Layout) -> Result<(), CliError> {
     let is_elsewhere = args.bucket.is_some() || layout.load().is_ok_and(|c| !c.embedded_s3);
     if is_elsewhere
         && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(|key| is_gateway_key(&key))

@@ -1,7 +1,7 @@
 //! `ebb cp`, `ls`, `cat`, `stat`, `mkdir`, `mv` and `rm`.
 
-use super::copy::{Copier, Location};
-use super::session::{cluster_path, error_at, with_fs};
+use super::copy::{Copier, CopyLocation};
+use super::session::{cluster_path, error_with_path, with_session};
 use clap::Args;
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
@@ -11,7 +11,7 @@ use std::io::Write;
 
 /// The command-line arguments of `ebb cp`.
 #[derive(Args, Debug)]
-pub(crate) struct Cp {
+pub(crate) struct CpArgs {
     /// Copy directories with their contents
     #[arg(short, long)]
     pub recursive: bool,
@@ -25,7 +25,7 @@ pub(crate) struct Cp {
 
 /// The command-line arguments of `ebb ls`.
 #[derive(Args, Debug)]
-pub(crate) struct Ls {
+pub(crate) struct LsArgs {
     /// Show modes, owners, sizes and times
     #[arg(short, long)]
     pub long: bool,
@@ -36,7 +36,7 @@ pub(crate) struct Ls {
 
 /// The arguments of `ebb cat` and `ebb stat`.
 #[derive(Args, Debug)]
-pub(crate) struct Paths {
+pub(crate) struct PathArgs {
     /// Paths in the file system (ebb:/path or /path)
     #[arg(required = true)]
     pub paths: Vec<String>,
@@ -44,7 +44,7 @@ pub(crate) struct Paths {
 
 /// The command-line arguments of `ebb mkdir`.
 #[derive(Args, Debug)]
-pub(crate) struct Mkdir {
+pub(crate) struct MkdirArgs {
     /// Create missing parents; no error if the directory exists
     #[arg(short, long)]
     pub parents: bool,
@@ -55,7 +55,7 @@ pub(crate) struct Mkdir {
 
 /// The command-line arguments of `ebb mv`.
 #[derive(Args, Debug)]
-pub(crate) struct Mv {
+pub(crate) struct MvArgs {
     /// Old path
     pub source: String,
     /// New path, or a directory to move into
@@ -64,7 +64,7 @@ pub(crate) struct Mv {
 
 /// The command-line arguments of `ebb rm`.
 #[derive(Args, Debug)]
-pub(crate) struct Rm {
+pub(crate) struct RmArgs {
     /// Remove directories with their contents
     #[arg(short, long)]
     pub recursive: bool,
@@ -76,21 +76,21 @@ pub(crate) struct Rm {
     pub paths: Vec<String>,
 }
 
-fn own_ids() -> Owner {
+fn effective_uid_and_gid() -> Owner {
     Owner { uid: nix::unistd::geteuid().as_raw(), gid: nix::unistd::getegid().as_raw() }
 }
 
 /// Runs the command `ebb cp`.
-pub(crate) async fn cp(cli: &Target, args: &Cp) -> Result<(), CliError> {
+pub(crate) async fn cp(cli: &Target, args: &CpArgs) -> Result<(), CliError> {
     let Some((target, sources)) = args.paths.split_last() else {
         return Err(CliError::usage("ebb cp SOURCE… TARGET"));
     };
     let must_be_directory = sources.len() > 1 || (target.ends_with('/') && !args.recursive);
-    let target = Location::parse(target);
+    let target = CopyLocation::parse(target);
     let started = std::time::Instant::now();
     let (mut files, mut directories, mut bytes) = (0, 0, 0);
-    with_fs(cli, async |fs| {
-        if let Location::Local(path) = &target
+    with_session(cli, async |fs| {
+        if let CopyLocation::Local(path) = &target
             && path.is_symlink()
         {
             // Refuse to follow a symbolic link at the target: an earlier copy may have created the
@@ -105,7 +105,7 @@ pub(crate) async fn cp(cli: &Target, args: &Cp) -> Result<(), CliError> {
             return Err(CliError::usage(format!("{target} is not a directory")));
         }
         for source in sources {
-            let source = Location::parse(source);
+            let source = CopyLocation::parse(source);
             let destination = match (into_directory, source.name()) {
                 (true, Some(name)) => target.join(&name),
                 _ => target.clone(),
@@ -137,25 +137,27 @@ pub(crate) async fn cp(cli: &Target, args: &Cp) -> Result<(), CliError> {
     ))
 }
 
-async fn is_directory(fs: &FileSystem, place: &Location) -> bool {
+async fn is_directory(fs: &FileSystem, place: &CopyLocation) -> bool {
     match place {
-        Location::Local(path) => path.is_dir(),
-        Location::Ebb(path) => {
+        CopyLocation::Local(path) => path.is_dir(),
+        CopyLocation::Ebb(path) => {
             fs.resolve_following(path).await.is_ok_and(|a| a.kind == FileKind::Directory)
         }
     }
 }
 
 /// Runs the command `ebb ls`.
-pub(crate) async fn ls(cli: &Target, args: &Ls) -> Result<(), CliError> {
-    with_fs(cli, async |fs| {
-        let attr =
-            fs.resolve_following(cluster_path(&args.path)).await.map_err(error_at(&args.path))?;
+pub(crate) async fn ls(cli: &Target, args: &LsArgs) -> Result<(), CliError> {
+    with_session(cli, async |fs| {
+        let attr = fs
+            .resolve_following(cluster_path(&args.path))
+            .await
+            .map_err(error_with_path(&args.path))?;
         if attr.kind == FileKind::Directory && !args.long && !cli.json {
             let mut after = Vec::new();
             loop {
                 let page = fs.read_names(attr.inode, &after, u32::MAX).await;
-                let (mut page, end) = page.map_err(error_at(&args.path))?;
+                let (mut page, end) = page.map_err(error_with_path(&args.path))?;
                 page.iter().try_for_each(|e| output::line(&String::from_utf8_lossy(&e.name)))?;
                 let Some(last) = page.pop().filter(|_| !end) else { return Ok(()) };
                 after = last.name;
@@ -164,7 +166,7 @@ pub(crate) async fn ls(cli: &Target, args: &Ls) -> Result<(), CliError> {
         let entries = if attr.kind == FileKind::Directory {
             fs.list(attr.inode)
                 .await
-                .map_err(error_at(&args.path))?
+                .map_err(error_with_path(&args.path))?
                 .into_iter()
                 .map(|e| (e.name, e.attr))
                 .collect()
@@ -178,7 +180,7 @@ pub(crate) async fn ls(cli: &Target, args: &Ls) -> Result<(), CliError> {
         for (name, attr) in &entries {
             let name = String::from_utf8_lossy(name);
             if args.long {
-                output::line(&long_line(&name, attr))?;
+                output::line(&long_listing_line(&name, attr))?;
             } else {
                 output::line(&name)?;
             }
@@ -189,12 +191,12 @@ pub(crate) async fn ls(cli: &Target, args: &Ls) -> Result<(), CliError> {
 }
 
 /// Runs the command `ebb cat`.
-pub(crate) async fn cat(cli: &Target, args: &Paths) -> Result<(), CliError> {
-    with_fs(cli, async |fs| {
+pub(crate) async fn cat(cli: &Target, args: &PathArgs) -> Result<(), CliError> {
+    with_session(cli, async |fs| {
         for path in &args.paths {
-            let file = fs.open_path(cluster_path(path)).await.map_err(error_at(path))?;
+            let file = fs.open_path(cluster_path(path)).await.map_err(error_with_path(path))?;
             fs.advise(file.handle, 0..file.attr.size, Advice::Sequential)
-                .map_err(error_at(path))?;
+                .map_err(error_with_path(path))?;
             let mut at = 0;
             let result = loop {
                 match fs.read(file.handle, at, 1 << 20).await {
@@ -205,7 +207,7 @@ pub(crate) async fn cat(cli: &Target, args: &Paths) -> Result<(), CliError> {
                             break Err(CliError::of_printing(&e));
                         }
                     }
-                    Err(e) => break Err(error_at(path)(e)),
+                    Err(e) => break Err(error_with_path(path)(e)),
                 }
             };
             let _ = fs.release(file.handle).await;
@@ -217,19 +219,20 @@ pub(crate) async fn cat(cli: &Target, args: &Paths) -> Result<(), CliError> {
 }
 
 /// Runs the command `ebb stat`.
-pub(crate) async fn stat(cli: &Target, args: &Paths) -> Result<(), CliError> {
-    with_fs(cli, async |fs| {
+pub(crate) async fn stat(cli: &Target, args: &PathArgs) -> Result<(), CliError> {
+    with_session(cli, async |fs| {
         let mut rows = Vec::new();
         for path in &args.paths {
-            let attr = fs.resolve(cluster_path(path)).await.map_err(error_at(path))?;
-            let is_write_through = fs.is_write_through(attr.inode).await.map_err(error_at(path))?;
+            let attr = fs.resolve(cluster_path(path)).await.map_err(error_with_path(path))?;
+            let is_write_through =
+                fs.is_write_through(attr.inode).await.map_err(error_with_path(path))?;
             if cli.json {
                 let mut row = file_json(cluster_path(path), &attr);
                 row["durability"] = if is_write_through { "through" } else { "back" }.into();
                 rows.push(row);
                 continue;
             }
-            output::line(&long_line(path, &attr))?;
+            output::line(&long_listing_line(path, &attr))?;
             output::line(&format!(
                 "  inode {}, id {:#x}, generation {}, content {}, {}{}",
                 attr.inode.number(),
@@ -246,7 +249,7 @@ pub(crate) async fn stat(cli: &Target, args: &Paths) -> Result<(), CliError> {
 }
 
 /// Returns a file type's letter in `ls -l`, and the type's name.
-fn kind(kind: FileKind) -> (char, &'static str) {
+fn file_kind_letter_and_name(kind: FileKind) -> (char, &'static str) {
     match kind {
         FileKind::File | FileKind::HardLink => ('-', "file"),
         FileKind::Directory => ('d', "directory"),
@@ -262,7 +265,7 @@ fn kind(kind: FileKind) -> (char, &'static str) {
 pub(crate) fn file_json(name: &[u8], a: &Attr) -> serde_json::Value {
     serde_json::json!({
         "name": String::from_utf8_lossy(name), "inode": a.inode.number(), "id": a.inode.0,
-        "kind": kind(a.kind).1,
+        "kind": file_kind_letter_and_name(a.kind).1,
         "mode": format!("{:04o}", a.mode), "uid": a.uid, "gid": a.gid, "size": a.size, "links": a.nlink,
         "mtime_ns": a.mtime.0, "generation": a.generation.0, "dirty": a.dirty,
     })
@@ -270,8 +273,8 @@ pub(crate) fn file_json(name: &[u8], a: &Attr) -> serde_json::Value {
 
 /// Formats a file as a line of `ebb ls -l`. A star marks a dirty file, whose changes are not in S3
 /// yet.
-fn long_line(name: &str, a: &Attr) -> String {
-    let kind = kind(a.kind).0;
+fn long_listing_line(name: &str, a: &Attr) -> String {
+    let kind = file_kind_letter_and_name(a.kind).0;
     let bits: String = (0..9)
         .rev()
         .map(|bit| if a.mode >> bit & 1 == 1 { ['x', 'w', 'r'][bit % 3] } else { '-' })
@@ -281,12 +284,12 @@ fn long_line(name: &str, a: &Attr) -> String {
         a.uid,
         a.gid,
         a.size,
-        date(a.mtime),
+        format_date(a.mtime),
         if a.dirty { " *" } else { "" }
     )
 }
 
-fn date(t: Time) -> String {
+fn format_date(t: Time) -> String {
     let format = time::macros::format_description!("[year]-[month]-[day] [hour]:[minute]:[second]");
     time::OffsetDateTime::from_unix_timestamp_nanos(i128::from(t.0))
         .ok()
@@ -295,17 +298,21 @@ fn date(t: Time) -> String {
 }
 
 /// Runs the command `ebb mkdir`.
-pub(crate) async fn mkdir(cli: &Target, args: &Mkdir) -> Result<(), CliError> {
-    with_fs(cli, async |fs| {
+pub(crate) async fn mkdir(cli: &Target, args: &MkdirArgs) -> Result<(), CliError> {
+    with_session(cli, async |fs| {
         for path in &args.paths {
             if !args.parents {
                 let (parent, name) =
-                    fs.resolve_parent(cluster_path(path)).await.map_err(error_at(path))?;
-                fs.mkdir(parent.inode, &name, 0o755, own_ids()).await.map_err(error_at(path))?;
+                    fs.resolve_parent(cluster_path(path)).await.map_err(error_with_path(path))?;
+                fs.mkdir(parent.inode, &name, 0o755, effective_uid_and_gid())
+                    .await
+                    .map_err(error_with_path(path))?;
                 continue;
             }
-            let mut dir = fs.resolve(b"/").await.map_err(error_at("/"))?.inode;
-            for name in ebb_client::path::components(cluster_path(path)).map_err(error_at(path))? {
+            let mut dir = fs.resolve(b"/").await.map_err(error_with_path("/"))?.inode;
+            for name in
+                ebb_client::path::components(cluster_path(path)).map_err(error_with_path(path))?
+            {
                 // The lookup comes first, because a directory may exist where mkdir is refused:
                 // `.ebb/jobs`, for example.
                 if let Ok(attr) = fs.lookup(dir, &name).await
@@ -314,16 +321,16 @@ pub(crate) async fn mkdir(cli: &Target, args: &Mkdir) -> Result<(), CliError> {
                     dir = attr.inode;
                     continue;
                 }
-                dir = match fs.mkdir(dir, &name, 0o755, own_ids()).await {
+                dir = match fs.mkdir(dir, &name, 0o755, effective_uid_and_gid()).await {
                     Ok(attr) => attr.inode,
                     Err(e) if e.errno() == nix::libc::EEXIST => {
-                        let attr = fs.lookup(dir, &name).await.map_err(error_at(path))?;
+                        let attr = fs.lookup(dir, &name).await.map_err(error_with_path(path))?;
                         if attr.kind != FileKind::Directory {
-                            return Err(error_at(path)(e));
+                            return Err(error_with_path(path)(e));
                         }
                         attr.inode
                     }
-                    Err(e) => return Err(error_at(path)(e)),
+                    Err(e) => return Err(error_with_path(path)(e)),
                 };
             }
         }
@@ -333,32 +340,34 @@ pub(crate) async fn mkdir(cli: &Target, args: &Mkdir) -> Result<(), CliError> {
 }
 
 /// Runs the command `ebb mv`.
-pub(crate) async fn mv(cli: &Target, args: &Mv) -> Result<(), CliError> {
-    with_fs(cli, async |fs| {
-        let (parent, name) =
-            fs.resolve_parent(cluster_path(&args.source)).await.map_err(error_at(&args.source))?;
+pub(crate) async fn mv(cli: &Target, args: &MvArgs) -> Result<(), CliError> {
+    with_session(cli, async |fs| {
+        let (parent, name) = fs
+            .resolve_parent(cluster_path(&args.source))
+            .await
+            .map_err(error_with_path(&args.source))?;
         let (new_parent, new_name) = match fs.resolve_following(cluster_path(&args.target)).await {
             Ok(attr) if attr.kind == FileKind::Directory => (attr.inode, name.clone()),
             _ => {
                 let (dir, name) = fs
                     .resolve_parent(cluster_path(&args.target))
                     .await
-                    .map_err(error_at(&args.target))?;
+                    .map_err(error_with_path(&args.target))?;
                 (dir.inode, name)
             }
         };
         fs.rename(parent.inode, &name, new_parent, &new_name, 0)
             .await
-            .map_err(error_at(&args.source))
+            .map_err(error_with_path(&args.source))
     })
     .await
 }
 
 /// Runs the command `ebb rm`.
-pub(crate) async fn rm(cli: &Target, args: &Rm) -> Result<(), CliError> {
-    with_fs(cli, async |fs| {
+pub(crate) async fn rm(cli: &Target, args: &RmArgs) -> Result<(), CliError> {
+    with_session(cli, async |fs| {
         for path in &args.paths {
-            match remove(fs, path, args.recursive).await {
+            match remove_path(fs, path, args.recursive).await {
                 Err(RemoveError::Missing) if args.force => {}
                 Err(RemoveError::Missing) => {
                     return Err(CliError::new(format!("{path}: no such file or directory")));
@@ -377,12 +386,12 @@ enum RemoveError {
     Other(CliError),
 }
 
-async fn remove(fs: &FileSystem, path: &str, recursive: bool) -> Result<(), RemoveError> {
+async fn remove_path(fs: &FileSystem, path: &str, recursive: bool) -> Result<(), RemoveError> {
     let with_path = |e: ClientError| {
         if e.errno() == nix::libc::ENOENT {
             RemoveError::Missing
         } else {
-            RemoveError::Other(error_at(path)(e))
+            RemoveError::Other(error_with_path(path)(e))
         }
     };
     let attr = fs.resolve(cluster_path(path)).await.map_err(with_path)?;

@@ -2,7 +2,7 @@
 //! keeps modes, times and symbolic links; for root it also keeps owners. [`super::local_tree`] says
 //! what a copy to this machine leaves out.
 
-use super::local_tree::{LocalTree, is_sink};
+use super::local_tree::{LocalTree, is_char_device_or_pipe};
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
 use ebb_client::{
@@ -24,20 +24,20 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 /// Bytes read or written at a time.
-const BLOCK_BYTES: usize = 1 << 20;
+const COPY_BUFFER_BYTES: usize = 1 << 20;
 /// Maximum number of file copies that are queued or running before the directory traversal pauses.
-const QUEUE_MAX: usize = 256;
+const QUEUED_COPIES_MAX: usize = 256;
 
 /// The source or the target of a copy.
 #[derive(Clone, Debug)]
-pub(crate) enum Location {
+pub(crate) enum CopyLocation {
     /// A path in this machine's own file system.
     Local(PathBuf),
     /// A path in the Ebbtide file system, written `ebb:/path`.
     Ebb(Vec<u8>),
 }
 
-impl Location {
+impl CopyLocation {
     /// Parses an argument of `ebb cp`: `ebb:/path` is in the cluster, and anything else is a local
     /// path.
     pub(crate) fn parse(text: &str) -> Self {
@@ -75,7 +75,7 @@ impl Location {
     }
 }
 
-impl std::fmt::Display for Location {
+impl std::fmt::Display for CopyLocation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Local(p) => write!(f, "{}", p.display()),
@@ -89,11 +89,11 @@ pub(crate) struct Copier {
     fs: FileSystem,
     bar: ProgressBar,
     concurrency: Arc<Semaphore>,
-    tasks: JoinSet<Result<u64, CliError>>,
+    copy_tasks: JoinSet<Result<u64, CliError>>,
     copied: Copied,
     keep_owner: bool,
     /// The inode numbers of the directories that this copy writes into.
-    target_dirs: HashSet<u64>,
+    target_dir_inodes: HashSet<u64>,
 }
 
 impl Copier {
@@ -103,10 +103,10 @@ impl Copier {
             fs,
             bar,
             concurrency: Arc::new(Semaphore::new(concurrency)),
-            tasks: JoinSet::new(),
+            copy_tasks: JoinSet::new(),
             copied: Copied::default(),
             keep_owner: nix::unistd::geteuid().is_root(),
-            target_dirs: HashSet::new(),
+            target_dir_inodes: HashSet::new(),
         }
     }
 
@@ -114,17 +114,21 @@ impl Copier {
     /// `recursive` is set.
     pub(crate) async fn copy(
         mut self,
-        source: &Location,
-        target: &Location,
+        source: &CopyLocation,
+        target: &CopyLocation,
         recursive: bool,
     ) -> Result<Copied, CliError> {
         let result = match (source, target) {
-            (Location::Local(s), Location::Ebb(t)) => self.copy_in(s, t, recursive).await,
-            (Location::Ebb(s), Location::Local(t)) => self.copy_out(s, t, recursive).await,
-            (Location::Local(_), Location::Local(_)) => Err(CliError::usage(
+            (CopyLocation::Local(s), CopyLocation::Ebb(t)) => {
+                self.copy_into_cluster(s, t, recursive).await
+            }
+            (CopyLocation::Ebb(s), CopyLocation::Local(t)) => {
+                self.copy_out_of_cluster(s, t, recursive).await
+            }
+            (CopyLocation::Local(_), CopyLocation::Local(_)) => Err(CliError::usage(
                 "one side must be ebb:/path. For local copies use cp, and for s3:// an S3 tool",
             )),
-            (Location::Ebb(s), Location::Ebb(t)) => {
+            (CopyLocation::Ebb(s), CopyLocation::Ebb(t)) => {
                 let failed = |e| CliError::from(e).context(format!("{source} to {target}"));
                 if !recursive
                     && self.fs.resolve_following(s).await.map_err(failed)?.kind
@@ -138,7 +142,7 @@ impl Copier {
             }
         };
         // Wait for the file copies that are still running, even if the traversal has failed.
-        let rest = self.drain(0).await;
+        let rest = self.wait_for_copies(0).await;
         result?;
         rest?;
         Ok(self.copied)
@@ -148,10 +152,10 @@ impl Copier {
     where
         F: Future<Output = Result<u64, CliError>> + Send + 'static,
     {
-        self.drain(QUEUE_MAX).await?;
+        self.wait_for_copies(QUEUED_COPIES_MAX).await?;
         let concurrency = Arc::clone(&self.concurrency);
         let bar = self.bar.clone();
-        self.tasks.spawn(async move {
+        self.copy_tasks.spawn(async move {
             let _permit =
                 concurrency.acquire_owned().await.map_err(|e| CliError::new(e.to_string()))?;
             let n = work.await?;
@@ -162,9 +166,9 @@ impl Copier {
     }
 
     /// Waits until at most `in_flight_max` files are in flight.
-    async fn drain(&mut self, in_flight_max: usize) -> Result<(), CliError> {
-        while self.tasks.len() > in_flight_max {
-            match self.tasks.join_next().await {
+    async fn wait_for_copies(&mut self, in_flight_max: usize) -> Result<(), CliError> {
+        while self.copy_tasks.len() > in_flight_max {
+            match self.copy_tasks.join_next().await {
                 Some(Ok(Ok(bytes))) => {
                     self.copied.files += 1;
                     self.copied.bytes += bytes;
@@ -179,7 +183,7 @@ impl Copier {
 
     // --- Copying from this machine into the cluster ---
 
-    async fn copy_in(
+    async fn copy_into_cluster(
         &mut self,
         source: &Path,
         target: &[u8],
@@ -193,16 +197,16 @@ impl Copier {
                 source.display()
             )));
         }
-        let total = tree_bytes(source).map_err(failed)?;
+        let total = local_tree_size_bytes(source).map_err(failed)?;
         self.bar.set_length(total);
         let (parent, name) =
             self.fs.resolve_parent(target).await.map_err(|e| {
                 CliError::new(format!("ebb:{}: {e}", String::from_utf8_lossy(target)))
             })?;
-        self.copy_entry_in(source.to_owned(), meta, parent.inode, name).await
+        self.copy_entry_into_cluster(source.to_owned(), meta, parent.inode, name).await
     }
 
-    fn copy_entry_in(
+    fn copy_entry_into_cluster(
         &mut self,
         source: PathBuf,
         meta: std::fs::Metadata,
@@ -215,7 +219,8 @@ impl Copier {
             if meta.is_file() {
                 return self
                     .spawn(async move {
-                        copy_file_in(&fs, &bar, &source, &meta, parent, &name, keep_owner).await
+                        copy_file_into_cluster(&fs, &bar, &source, &meta, parent, &name, keep_owner)
+                            .await
                     })
                     .await;
             }
@@ -229,15 +234,15 @@ impl Copier {
                 self.copied.files += 1;
                 return Ok(());
             }
-            if let Some((kind, device)) = special_kind(&meta) {
-                let made = replace_with_special(&fs, parent, &name, kind, device, &meta).await;
+            if let Some((kind, device)) = special_file_kind_and_device(&meta) {
+                let made = replace_with_special_file(&fs, parent, &name, kind, device, &meta).await;
                 let made = made.map_err(|e| failed(e.to_string()))?;
-                let set = attributes(&meta, keep_owner);
+                let set = attributes_to_copy(&meta, keep_owner);
                 fs.setattr(made.inode, set).await.map_err(|e| failed(e.to_string()))?;
                 self.copied.files += 1;
                 return Ok(());
             }
-            if self.is_target(&source, &meta) {
+            if self.is_target_dir_via_mount(&source, &meta) {
                 return Err(failed("a directory can't be copied into itself".into()));
             }
             let dir = match fs.mkdir(parent, &name, meta.mode() & 0o7777, owner).await {
@@ -251,18 +256,19 @@ impl Copier {
                 }
                 Err(e) => return Err(failed(e.to_string())),
             };
-            self.target_dirs.insert(dir.number());
+            self.target_dir_inodes.insert(dir.number());
             self.copied.directories += 1;
             let entries = std::fs::read_dir(&source).map_err(|e| failed(e.to_string()))?;
             for entry in entries {
                 let entry = entry.map_err(|e| failed(e.to_string()))?;
                 let meta = entry.path().symlink_metadata().map_err(|e| failed(e.to_string()))?;
-                self.copy_entry_in(entry.path(), meta, dir, entry.file_name().into_vec()).await?;
+                self.copy_entry_into_cluster(entry.path(), meta, dir, entry.file_name().into_vec())
+                    .await?;
             }
             // Wait until all entries are copied before setting the directory's times, because
             // creating an entry changes them.
-            self.drain(0).await?;
-            let set = attributes(&meta, keep_owner);
+            self.wait_for_copies(0).await?;
+            let set = attributes_to_copy(&meta, keep_owner);
             fs.setattr(dir, set).await.map_err(|e| failed(e.to_string()))?;
             Ok(())
         })
@@ -270,15 +276,15 @@ impl Copier {
 
     /// Returns whether a local source directory is in fact one of this copy's target directories,
     /// seen through a mount. Copying such a directory would never end.
-    fn is_target(&self, path: &Path, meta: &std::fs::Metadata) -> bool {
+    fn is_target_dir_via_mount(&self, path: &Path, meta: &std::fs::Metadata) -> bool {
         use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
-        self.target_dirs.contains(&meta.ino())
+        self.target_dir_inodes.contains(&meta.ino())
             && statfs(path).is_ok_and(|of| of.filesystem_type() == FUSE_SUPER_MAGIC)
     }
 
     // --- Copying from the cluster to this machine ---
 
-    async fn copy_out(
+    async fn copy_out_of_cluster(
         &mut self,
         source: &[u8],
         target: &Path,
@@ -292,10 +298,11 @@ impl Copier {
                 "ebb:{source_text} is a directory: use --recursive"
             )));
         }
-        if root.kind == FileKind::File && is_sink(target) {
+        if root.kind == FileKind::File && is_char_device_or_pipe(target) {
             let sink = std::fs::OpenOptions::new().write(true).open(target);
             let sink = sink.map_err(|e| CliError::new(format!("{}: {e}", target.display())))?;
-            self.copied.bytes += copy_file_out(&self.fs, &self.bar, &root, target, sink).await?.0;
+            self.copied.bytes +=
+                copy_file_out_of_cluster(&self.fs, &self.bar, &root, target, sink).await?.0;
             self.copied.files += 1;
             return Ok(());
         }
@@ -322,7 +329,7 @@ impl Copier {
             let with_path = |e: std::io::Error| CliError::new(format!("{}: {e}", path.display()));
             match entry.attr.kind {
                 FileKind::Directory => {
-                    tree.directory(&entry.path).map_err(with_path)?;
+                    tree.create_directory(&entry.path).map_err(with_path)?;
                     self.copied.directories += 1;
                     directories.push((path, entry));
                 }
@@ -333,7 +340,7 @@ impl Copier {
                     self.copied.files += 1;
                 }
                 FileKind::Fifo | FileKind::Socket => {
-                    tree.pipe(&entry.path, &entry.attr).map_err(with_path)?;
+                    tree.create_pipe_or_socket(&entry.path, &entry.attr).map_err(with_path)?;
                     self.copied.files += 1;
                 }
                 FileKind::CharDevice | FileKind::BlockDevice => {
@@ -348,8 +355,8 @@ impl Copier {
                         let (temporary, file) =
                             tree.create_temporary(&entry.path).map_err(with_path)?;
                         let (bytes, file) =
-                            copy_file_out(&fs, &bar, &entry.attr, &path, file).await?;
-                        tree.finish(&file, &entry.attr).map_err(with_path)?;
+                            copy_file_out_of_cluster(&fs, &bar, &entry.attr, &path, file).await?;
+                        tree.set_owner_mode_and_times(&file, &entry.attr).map_err(with_path)?;
                         temporary.rename_into_place().map_err(with_path)?;
                         Ok(bytes)
                     })
@@ -357,7 +364,7 @@ impl Copier {
                 }
             }
         }
-        self.drain(0).await?;
+        self.wait_for_copies(0).await?;
         for (path, entry) in directories.iter().rev() {
             tree.finish_directory(&entry.path, &entry.attr)
                 .map_err(|e| CliError::new(format!("{}: {e}", path.display())))?;
@@ -367,19 +374,19 @@ impl Copier {
 }
 
 /// Bytes of all files below a path.
-fn tree_bytes(path: &Path) -> std::io::Result<u64> {
+fn local_tree_size_bytes(path: &Path) -> std::io::Result<u64> {
     let meta = path.symlink_metadata()?;
     if !meta.is_dir() {
         return Ok(if meta.is_file() { meta.len() } else { 0 });
     }
     let mut sum = 0;
     for entry in std::fs::read_dir(path)? {
-        sum += tree_bytes(&entry?.path())?;
+        sum += local_tree_size_bytes(&entry?.path())?;
     }
     Ok(sum)
 }
 
-fn attributes(meta: &std::fs::Metadata, keep_owner: bool) -> SetAttr {
+fn attributes_to_copy(meta: &std::fs::Metadata, keep_owner: bool) -> SetAttr {
     let time = |s: i64, ns: i64| {
         Some(TimeChange::At(Time(s.saturating_mul(1_000_000_000).saturating_add(ns))))
     };
@@ -422,7 +429,7 @@ async fn open_target(
     Ok((fs.begin_file(&dir, name).await?, true))
 }
 
-async fn copy_file_in(
+async fn copy_file_into_cluster(
     fs: &FileSystem,
     bar: &ProgressBar,
     source: &Path,
@@ -439,7 +446,7 @@ async fn copy_file_in(
     let (file, replaces) =
         open_target(fs, parent, name, meta, owner).await.map_err(|e| with_path(&e))?;
     let result: Result<u64, CliError> = async {
-        let mut block = vec![0u8; BLOCK_BYTES.min(meta.len().max(1) as usize)];
+        let mut block = vec![0u8; COPY_BUFFER_BYTES.min(meta.len().max(1) as usize)];
         let mut at = 0u64;
         loop {
             let n = local.read(&mut block).await.map_err(|e| with_path(&e))?;
@@ -458,7 +465,7 @@ async fn copy_file_in(
         }
         // Set the attributes after writing the data, because writes would change the times. The
         // flush below then sends the size and the attributes in one metadata update.
-        fs.setattr(inode, attributes(meta, keep_owner)).await.map_err(|e| with_path(&e))?;
+        fs.setattr(inode, attributes_to_copy(meta, keep_owner)).await.map_err(|e| with_path(&e))?;
         fs.flush(file.handle).await.map_err(|e| with_path(&e))?;
         Ok(at)
     }
@@ -487,7 +494,7 @@ async fn replace_with_symlink(
 
 /// Returns the file type and the device number of a pipe, socket or device file. `None` for other
 /// types.
-fn special_kind(meta: &std::fs::Metadata) -> Option<(FileKind, u32)> {
+fn special_file_kind_and_device(meta: &std::fs::Metadata) -> Option<(FileKind, u32)> {
     // The lower 32 bits of the C library's `dev_t` are the kernel's own encoding of the device
     // number, so the cast loses nothing.
     let (kind, device) = (meta.file_type(), meta.rdev() as u32);
@@ -500,7 +507,7 @@ fn special_kind(meta: &std::fs::Metadata) -> Option<(FileKind, u32)> {
     }
 }
 
-async fn replace_with_special(
+async fn replace_with_special_file(
     fs: &FileSystem,
     parent: InodeId,
     name: &[u8],
@@ -520,7 +527,7 @@ async fn replace_with_special(
 
 /// Copies the content of a file in the cluster into the open file `local`. Returns the number of
 /// bytes copied, and gives `local` back.
-async fn copy_file_out(
+async fn copy_file_out_of_cluster(
     fs: &FileSystem,
     bar: &ProgressBar,
     attr: &Attr,
@@ -539,7 +546,8 @@ async fn copy_file_out(
         let mut local = tokio::fs::File::from_std(local);
         let mut at = 0u64;
         loop {
-            let block = fs.read(file.handle, at, BLOCK_BYTES as u64).await.map_err(source_error)?;
+            let block =
+                fs.read(file.handle, at, COPY_BUFFER_BYTES as u64).await.map_err(source_error)?;
             if block.is_empty() {
                 break;
             }

@@ -1,6 +1,6 @@
 //! `ebb flush`, `revert`, `evict` and `warm`: move a subtree's data between the cache and S3.
 
-use super::session::subtrees;
+use super::session::resolve_subtree_roots;
 use clap::Args;
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::{CliError, DENIED};
@@ -16,12 +16,12 @@ use std::time::Duration;
 
 /// Timeout of a call that works on a whole directory tree. It is long, because the metadata leader
 /// replies only when the work is done.
-const TREE_TIMEOUT: Duration = Duration::from_secs(3600);
+const SUBTREE_CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Timeout of the flush call itself. It is very long, because a flush that stalls is detected
 /// separately, by `--timeout`.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 /// How often `ebb flush --wait` polls the progress.
-const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The command-line arguments of `ebb flush`.
 #[derive(Args, Debug)]
@@ -39,27 +39,27 @@ pub(crate) struct FlushArgs {
 
 /// The argument of `ebb evict` and `ebb warm`.
 #[derive(Args, Debug)]
-pub(crate) struct OnePath {
+pub(crate) struct SinglePathArg {
     /// Path in the file system
     pub path: String,
 }
 
 /// Runs the command `ebb flush`.
 pub(crate) async fn flush(cli: &Target, args: &FlushArgs) -> Result<(), CliError> {
-    let subtrees = subtrees(cli, &args.path).await?;
+    let subtrees = resolve_subtree_roots(cli, &args.path).await?;
     let meta = find::meta(cli)?;
     let spinner = output::spinner("flushing to S3", cli.json || !args.wait);
     let timeout = Duration::from_secs(args.timeout);
-    let old_conflicts = conflicts(&meta).await;
+    let old_conflicts = fetch_bucket_conflicts(&meta).await;
     let report = tokio::select! {
         report = flush_subtrees(&meta, &subtrees, args.wait) => report,
-        error = until_stalled(&meta, timeout, |text| spinner.set_message(text)) => Err(error),
+        error = show_progress_until_stalled(&meta, timeout, |text| spinner.set_message(text)) => Err(error),
     };
     spinner.finish_and_clear();
     let report = report?;
-    let mut new_conflicts = conflicts(&meta).await;
+    let mut new_conflicts = fetch_bucket_conflicts(&meta).await;
     new_conflicts.retain(|conflict| !old_conflicts.contains(conflict));
-    print_flush(cli, args, &report, &new_conflicts)
+    print_flush_report(cli, args, &report, &new_conflicts)
 }
 
 /// Flushes the dirty files below each inode in `subtrees` to S3, and returns the sum of the
@@ -72,7 +72,7 @@ pub(crate) async fn flush_subtrees(
     let mut sum = FlushReport::default();
     for &inode in subtrees {
         let call = Request::Admin(AdminCall::Flush { inode, wait });
-        match report_of(meta.call(&call, FLUSH_TIMEOUT).await?) {
+        match flush_report_from_reply(meta.call(&call, FLUSH_TIMEOUT).await?) {
             // Skip a volume that the user's token may only read, so that the user's other volumes
             // are still flushed.
             Err(e) if e.code() == DENIED && subtrees.len() > 1 => {}
@@ -84,11 +84,11 @@ pub(crate) async fn flush_subtrees(
 
 /// Returns the recent conflicts between this cluster and other writers of the S3 bucket, from the
 /// cluster's status.
-async fn conflicts(meta: &MetaClient) -> Vec<Conflict> {
+async fn fetch_bucket_conflicts(meta: &MetaClient) -> Vec<Conflict> {
     status_within(meta, STATUS_TIMEOUT).await.map_or(Vec::new(), |s| s.unstored.conflicts)
 }
 
-fn report_of(reply: Response) -> Result<FlushReport, CliError> {
+fn flush_report_from_reply(reply: Response) -> Result<FlushReport, CliError> {
     match reply {
         Response::Admin(Ok(AdminReply::Flushed(report))) => Ok(report),
         Response::Admin(Err(e)) => Err(e.into()),
@@ -98,12 +98,16 @@ fn report_of(reply: Response) -> Result<FlushReport, CliError> {
 
 /// Polls and shows the progress of the flush. Returns an error when there was no progress for
 /// `timeout`.
-async fn until_stalled(meta: &MetaClient, timeout: Duration, show: impl Fn(String)) -> CliError {
+async fn show_progress_until_stalled(
+    meta: &MetaClient,
+    timeout: Duration,
+    show: impl Fn(String),
+) -> CliError {
     const PROGRESS_COUNTERS: [&str; 4] =
         ["flushed", "upload_steps", "keys_deleted", "moves_pending"];
     let (mut last_counters, mut last_progress) = (Vec::new(), Instant::now());
     loop {
-        tokio::time::sleep(PROGRESS_EVERY).await;
+        tokio::time::sleep(PROGRESS_POLL_INTERVAL).await;
         let mut status = match status_within(meta, STATUS_TIMEOUT).await.map_err(CliError::from) {
             Ok(status) => status,
             // A user's token may not read the cluster's status, so progress can't be watched here:
@@ -138,7 +142,7 @@ async fn until_stalled(meta: &MetaClient, timeout: Duration, show: impl Fn(Strin
     }
 }
 
-fn print_flush(
+fn print_flush_report(
     cli: &Target,
     args: &FlushArgs,
     report: &FlushReport,
@@ -181,13 +185,13 @@ fn print_flush(
 
 /// Retries the changes that S3 has refused, and fails if S3 still refuses them. `ebb down` calls
 /// this function before blocking writes to the cluster.
-pub(crate) async fn retry_refused(meta: &MetaClient) -> Result<(), CliError> {
+pub(crate) async fn retry_changes_refused_by_s3(meta: &MetaClient) -> Result<(), CliError> {
     let status = status_within(meta, STATUS_TIMEOUT).await;
     if !status.is_ok_and(|s| s.unstored.is_refused) {
         return Ok(());
     }
     let call = Request::Admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true });
-    let report = report_of(meta.call(&call, TREE_TIMEOUT).await?)?;
+    let report = flush_report_from_reply(meta.call(&call, SUBTREE_CALL_TIMEOUT).await?)?;
     if report.remaining == 0 {
         return Ok(());
     }
@@ -203,7 +207,8 @@ pub(crate) async fn retry_refused(meta: &MetaClient) -> Result<(), CliError> {
 /// Runs the command `ebb revert`.
 pub(crate) async fn revert(cli: &Target) -> Result<(), CliError> {
     let call = Request::Admin(AdminCall::Revert);
-    let report = report_of(find::meta(cli)?.call(&call, TREE_TIMEOUT).await?)?;
+    let report =
+        flush_report_from_reply(find::meta(cli)?.call(&call, SUBTREE_CALL_TIMEOUT).await?)?;
     if cli.json {
         output::json(&serde_json::json!({
             "reverted": report.flushed, "remaining": report.remaining, "failed": report.failed,
@@ -227,37 +232,37 @@ pub(crate) async fn revert(cli: &Target) -> Result<(), CliError> {
 }
 
 /// Runs the command `ebb evict`.
-pub(crate) async fn evict(cli: &Target, args: &OnePath) -> Result<(), CliError> {
-    call_for_path(cli, &args.path, |inode| AdminCall::Evict { inode }).await
+pub(crate) async fn evict(cli: &Target, args: &SinglePathArg) -> Result<(), CliError> {
+    admin_call_for_path(cli, &args.path, |inode| AdminCall::Evict { inode }).await
 }
 
 /// Runs the command `ebb warm`.
-pub(crate) async fn warm(cli: &Target, args: &OnePath) -> Result<(), CliError> {
-    call_for_path(cli, &args.path, |inode| AdminCall::Warm { inode }).await?;
+pub(crate) async fn warm(cli: &Target, args: &SinglePathArg) -> Result<(), CliError> {
+    admin_call_for_path(cli, &args.path, |inode| AdminCall::Warm { inode }).await?;
     if !cli.json {
         eprintln!("ebb: the nodes fetch it now; `ebb status` shows how far, and what S3 refuses");
     }
     Ok(())
 }
 
-async fn call_for_path(
+async fn admin_call_for_path(
     cli: &Target,
     path: &str,
     call: fn(InodeId) -> AdminCall,
 ) -> Result<(), CliError> {
-    let subtrees = subtrees(cli, path).await?;
-    call_for_subtrees(&find::meta(cli)?, &subtrees, call).await
+    let subtrees = resolve_subtree_roots(cli, path).await?;
+    admin_call_for_subtrees(&find::meta(cli)?, &subtrees, call).await
 }
 
 /// Sends the administrative call `call` once for each inode in `subtrees`. If there are several
 /// subtrees, skips those that the user's token may only read.
-pub(crate) async fn call_for_subtrees(
+pub(crate) async fn admin_call_for_subtrees(
     meta: &MetaClient,
     subtrees: &[InodeId],
     call: fn(InodeId) -> AdminCall,
 ) -> Result<(), CliError> {
     for &inode in subtrees {
-        match meta.call(&Request::Admin(call(inode)), TREE_TIMEOUT).await? {
+        match meta.call(&Request::Admin(call(inode)), SUBTREE_CALL_TIMEOUT).await? {
             Response::Admin(Ok(_)) => {}
             Response::Admin(Err(FsError::Denied(_))) if subtrees.len() > 1 => {}
             Response::Admin(Err(e)) => return Err(e.into()),

@@ -22,7 +22,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
 /// Flags that open a directory only as the base for calls such as `openat`.
-const PATH_FLAGS: OFlag = OFlag::O_PATH.union(OFlag::O_DIRECTORY).union(OFlag::O_CLOEXEC);
+const DIRECTORY_HANDLE_FLAGS: OFlag =
+    OFlag::O_PATH.union(OFlag::O_DIRECTORY).union(OFlag::O_CLOEXEC);
 /// The bits of a mode that a copy keeps: all but set-user-ID and set-group-ID.
 const COPIED_MODE_BITS: u32 = 0o1777;
 
@@ -35,7 +36,7 @@ pub(crate) struct LocalTree {
 }
 
 /// A directory entry: an open directory, and a name in it. The name need not exist yet.
-struct Entry<'a> {
+struct DirectoryEntry<'a> {
     dir: OwnedFd,
     name: &'a [u8],
 }
@@ -44,31 +45,31 @@ struct Entry<'a> {
 pub(crate) struct TemporaryFile {
     dir: OwnedFd,
     name: Vec<u8>,
-    temporary: Option<String>,
+    temporary_name: Option<String>,
 }
 
 impl TemporaryFile {
     /// Gives the file its final name, and replaces any file of that name.
     pub(crate) fn rename_into_place(mut self) -> io::Result<()> {
-        if let Some(temporary) = &self.temporary {
-            renameat(&self.dir, &**temporary, &self.dir, &*self.name)?;
+        if let Some(temporary_name) = &self.temporary_name {
+            renameat(&self.dir, &**temporary_name, &self.dir, &*self.name)?;
         }
-        self.temporary = None;
+        self.temporary_name = None;
         Ok(())
     }
 }
 
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
-        if let Some(temporary) = &self.temporary {
-            let _ = unistd::unlinkat(&self.dir, &**temporary, UnlinkatFlags::NoRemoveDir);
+        if let Some(temporary_name) = &self.temporary_name {
+            let _ = unistd::unlinkat(&self.dir, &**temporary_name, UnlinkatFlags::NoRemoveDir);
         }
     }
 }
 
 /// Returns whether `path` is a character device (such as `/dev/null`) or a named pipe. A copy
 /// writes into such a file instead of replacing it.
-pub(crate) fn is_sink(path: &Path) -> bool {
+pub(crate) fn is_char_device_or_pipe(path: &Path) -> bool {
     path.symlink_metadata().is_ok_and(|m| m.file_type().is_char_device() || m.file_type().is_fifo())
 }
 
@@ -83,23 +84,28 @@ impl LocalTree {
             Some(slash) => text.split_at(slash + 1),
             None => (b".", text),
         };
-        let parent = openat(AT_FDCWD, parent, PATH_FLAGS, Mode::empty())?;
+        let parent = openat(AT_FDCWD, parent, DIRECTORY_HANDLE_FLAGS, Mode::empty())?;
         Ok(Self { parent, name: name.to_vec(), keep_owner })
     }
 
-    fn entry<'a>(&'a self, path: &'a [u8]) -> io::Result<Entry<'a>> {
-        let mut at = Entry { dir: self.parent.try_clone()?, name: &self.name };
+    fn resolve_entry<'a>(&'a self, path: &'a [u8]) -> io::Result<DirectoryEntry<'a>> {
+        let mut at = DirectoryEntry { dir: self.parent.try_clone()?, name: &self.name };
         for name in path.split(|b| *b == b'/').filter(|name| !name.is_empty()) {
-            let dir = openat(&at.dir, at.name, PATH_FLAGS | OFlag::O_NOFOLLOW, Mode::empty())?;
-            at = Entry { dir, name };
+            let dir = openat(
+                &at.dir,
+                at.name,
+                DIRECTORY_HANDLE_FLAGS | OFlag::O_NOFOLLOW,
+                Mode::empty(),
+            )?;
+            at = DirectoryEntry { dir, name };
         }
         Ok(at)
     }
 
     /// Creates a directory at `path`, unless a directory exists there. Only the owner may access a
     /// new directory until [`Self::finish_directory`] sets the final mode.
-    pub(crate) fn directory(&self, path: &[u8]) -> io::Result<()> {
-        let entry = self.entry(path)?;
+    pub(crate) fn create_directory(&self, path: &[u8]) -> io::Result<()> {
+        let entry = self.resolve_entry(path)?;
         match entry.kind()? {
             Some(SFlag::S_IFDIR) => return Ok(()),
             Some(SFlag::S_IFLNK) => entry.remove_existing()?,
@@ -109,55 +115,63 @@ impl LocalTree {
     }
 
     pub(crate) fn finish_directory(&self, path: &[u8], attr: &Attr) -> io::Result<()> {
-        let Entry { dir, name } = self.entry(path)?;
+        let DirectoryEntry { dir, name } = self.resolve_entry(path)?;
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        self.finish(&openat(dir, name, flags, Mode::empty())?.into(), attr)
+        self.set_owner_mode_and_times(&openat(dir, name, flags, Mode::empty())?.into(), attr)
     }
 
     /// Creates a file under a temporary name. An old file at `path` stays until
     /// [`TemporaryFile::rename_into_place`].
     pub(crate) fn create_temporary(&self, path: &[u8]) -> io::Result<(TemporaryFile, File)> {
         static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
-        let entry = self.entry(path)?;
+        let entry = self.resolve_entry(path)?;
         entry.check_replaceable()?;
         let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
-        let temporary = format!(".ebb-copy-{now:x}-{}-{number}", std::process::id());
+        let temporary_name = format!(".ebb-copy-{now:x}-{}-{number}", std::process::id());
         let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
-        let file = openat(&entry.dir, &*temporary, flags, Mode::S_IRUSR | Mode::S_IWUSR)?;
-        let pending =
-            TemporaryFile { dir: entry.dir, name: entry.name.to_vec(), temporary: Some(temporary) };
+        let file = openat(&entry.dir, &*temporary_name, flags, Mode::S_IRUSR | Mode::S_IWUSR)?;
+        let pending = TemporaryFile {
+            dir: entry.dir,
+            name: entry.name.to_vec(),
+            temporary_name: Some(temporary_name),
+        };
         Ok((pending, file.into()))
     }
 
     /// Sets owner, mode and times of an open file or directory.
-    pub(crate) fn finish(&self, file: &File, attr: &Attr) -> io::Result<()> {
+    pub(crate) fn set_owner_mode_and_times(&self, file: &File, attr: &Attr) -> io::Result<()> {
         if self.keep_owner {
             std::os::unix::fs::fchown(file, Some(attr.uid), Some(attr.gid))?;
         }
-        stat::fchmod(file, mode(attr))?;
-        Ok(stat::futimens(file, &time(attr.atime), &time(attr.mtime))?)
+        stat::fchmod(file, mode_without_set_id(attr))?;
+        Ok(stat::futimens(file, &to_timespec(attr.atime), &to_timespec(attr.mtime))?)
     }
 
     pub(crate) fn symlink(&self, path: &[u8], link: &[u8], attr: &Attr) -> io::Result<()> {
-        let entry = self.entry(path)?;
+        let entry = self.resolve_entry(path)?;
         entry.remove_existing()?;
         unistd::symlinkat(link, &entry.dir, entry.name)?;
         entry.set_owner_and_times(attr, self.keep_owner)
     }
 
     /// Makes a named pipe or a socket.
-    pub(crate) fn pipe(&self, path: &[u8], attr: &Attr) -> io::Result<()> {
-        let entry = self.entry(path)?;
+    pub(crate) fn create_pipe_or_socket(&self, path: &[u8], attr: &Attr) -> io::Result<()> {
+        let entry = self.resolve_entry(path)?;
         entry.remove_existing()?;
         let kind = if attr.kind == FileKind::Socket { SFlag::S_IFSOCK } else { SFlag::S_IFIFO };
         stat::mknodat(&entry.dir, entry.name, kind, Mode::empty(), 0)?;
-        stat::fchmodat(&entry.dir, entry.name, mode(attr), FchmodatFlags::NoFollowSymlink)?;
+        stat::fchmodat(
+            &entry.dir,
+            entry.name,
+            mode_without_set_id(attr),
+            FchmodatFlags::NoFollowSymlink,
+        )?;
         entry.set_owner_and_times(attr, self.keep_owner)
     }
 }
 
-impl Entry<'_> {
+impl DirectoryEntry<'_> {
     fn kind(&self) -> io::Result<Option<SFlag>> {
         match stat::fstatat(&self.dir, self.name, AtFlags::AT_SYMLINK_NOFOLLOW) {
             Ok(found) => Ok(Some(SFlag::from_bits_truncate(found.st_mode) & SFlag::S_IFMT)),
@@ -192,15 +206,15 @@ impl Entry<'_> {
             let (uid, gid) = (Uid::from_raw(attr.uid), Gid::from_raw(attr.gid));
             unistd::fchownat(dir, *name, Some(uid), Some(gid), AtFlags::AT_SYMLINK_NOFOLLOW)?;
         }
-        let (atime, mtime) = (time(attr.atime), time(attr.mtime));
+        let (atime, mtime) = (to_timespec(attr.atime), to_timespec(attr.mtime));
         Ok(stat::utimensat(dir, *name, &atime, &mtime, UtimensatFlags::NoFollowSymlink)?)
     }
 }
 
-fn mode(attr: &Attr) -> Mode {
+fn mode_without_set_id(attr: &Attr) -> Mode {
     Mode::from_bits_truncate(attr.mode & COPIED_MODE_BITS)
 }
 
-fn time(t: Time) -> TimeSpec {
+fn to_timespec(t: Time) -> TimeSpec {
     TimeSpec::new(t.0.div_euclid(1_000_000_000), t.0.rem_euclid(1_000_000_000))
 }

@@ -19,16 +19,16 @@ async fn connect(cli: &Target, label_prefix: &str) -> Result<FileSystem, CliErro
 
 /// Opens a session with the cluster, runs `work` in it, and closes the session, also after an
 /// error.
-pub(crate) async fn with_fs<T>(
+pub(crate) async fn with_session<T>(
     cli: &Target,
     work: impl AsyncFnOnce(&FileSystem) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
-    with_fs_as(cli, "ebb command", work).await
+    with_labelled_session(cli, "ebb command", work).await
 }
 
 /// Opens a session with the cluster, runs `work` in it, and closes the session, also after an
 /// error. `ebb status --verbose` lists the session under `label_prefix` and the pid.
-pub(crate) async fn with_fs_as<T>(
+pub(crate) async fn with_labelled_session<T>(
     cli: &Target,
     label_prefix: &str,
     work: impl AsyncFnOnce(&FileSystem) -> Result<T, CliError>,
@@ -48,8 +48,8 @@ pub(crate) fn cluster_path(path: &str) -> &[u8] {
 
 /// Returns a function that adds `path` to an error. If the user gave a local path below a mount,
 /// the error says which path to write instead.
-pub(crate) fn error_at(path: &str) -> impl Fn(ClientError) -> CliError + '_ {
-    move |e| match below_mount(path.as_ref()) {
+pub(crate) fn error_with_path(path: &str) -> impl Fn(ClientError) -> CliError + '_ {
+    move |e| match path_relative_to_mount(path.as_ref()) {
         Some(below) if e.errno() == nix::libc::ENOENT => CliError::new(format!(
             "{path}: {e}; paths begin at the cluster's root, not at a mount: write /{}",
             below.display()
@@ -61,14 +61,18 @@ pub(crate) fn error_at(path: &str) -> impl Fn(ClientError) -> CliError + '_ {
 /// Returns the inodes of the directory trees that `path` names. Usually that is just the path's own
 /// inode. But a token sees only its volumes, and a directory above them is synthetic (it has no
 /// real inode); for such a directory this returns the volumes below it.
-pub(crate) async fn subtrees(cli: &Target, path: &str) -> Result<Vec<InodeId>, CliError> {
-    with_fs(cli, async |fs| {
-        let mut pending = vec![fs.resolve(cluster_path(path)).await.map_err(error_at(path))?.inode];
+pub(crate) async fn resolve_subtree_roots(
+    cli: &Target,
+    path: &str,
+) -> Result<Vec<InodeId>, CliError> {
+    with_session(cli, async |fs| {
+        let mut pending =
+            vec![fs.resolve(cluster_path(path)).await.map_err(error_with_path(path))?.inode];
         let mut found = Vec::new();
         while let Some(inode) = pending.pop() {
             if fs.cluster().is_synthetic_dir(inode) {
                 let (entries, _) =
-                    fs.readdir(inode, b"", u32::MAX).await.map_err(error_at(path))?;
+                    fs.readdir(inode, b"", u32::MAX).await.map_err(error_with_path(path))?;
                 pending.extend(entries.iter().map(|entry| entry.attr.inode));
             } else {
                 found.push(inode);
@@ -81,7 +85,7 @@ pub(crate) async fn subtrees(cli: &Target, path: &str) -> Result<Vec<InodeId>, C
 
 /// If the local path `path` is inside an Ebbtide mount, returns the path relative to the mount
 /// point.
-pub(crate) fn below_mount(path: &Path) -> Option<PathBuf> {
+pub(crate) fn path_relative_to_mount(path: &Path) -> Option<PathBuf> {
     let mounts = ebb_fuse::mounts();
     mounts.iter().rev().find_map(|mount| path.strip_prefix(mount).ok()).map(Path::to_owned)
 }

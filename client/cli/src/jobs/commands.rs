@@ -1,7 +1,7 @@
 //! `ebb job`: the arguments of its subcommands, and all subcommands but `run`.
 
-use super::run::JobRun;
-use crate::files::session::{cluster_path, error_at, with_fs};
+use super::run::JobRunArgs;
+use crate::files::session::{cluster_path, error_with_path, with_session};
 use clap::{Args, Subcommand};
 use ebb_cli::exit::CliError;
 use ebb_cli::target::{Target, parse_bytes};
@@ -13,11 +13,11 @@ use std::io::Write;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Timeout of the query that lists all jobs.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const LIST_JOBS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The command-line arguments of `ebb job`.
 #[derive(Args, Debug)]
-pub(crate) struct Job {
+pub(crate) struct JobArgs {
     /// What to do
     #[command(subcommand)]
     pub subcommand: JobCommand,
@@ -32,24 +32,24 @@ pub(crate) enum JobCommand {
         writable mount of the cluster on this machine, or, without one, as ebb:/path. All commands of `ebb` take both. EBB_JOB_PATH has its path in \
         the cluster. The exit code is that of the command."
     )]
-    Run(JobRun),
+    Run(JobRunArgs),
     /// Begin a job, and print the path of its directory
-    Begin(JobBegin),
+    Begin(JobBeginArgs),
     /// Keep a job alive for longer
-    Hold(JobHold),
+    Hold(JobHoldArgs),
     /// End jobs, and remove their files
-    End(JobEnd),
+    End(JobEndArgs),
     /// List the jobs and their holders
     List,
     /// Show a job's files, bytes, holder and hints
-    Show(OneJob),
+    Show(JobNameArg),
     /// Copy a file or directory of a job to an ordinary path
-    Keep(JobKeep),
+    Keep(JobKeepArgs),
 }
 
 /// The probable needs of a job. Hints limit nothing.
 #[derive(Args, Debug)]
-pub(crate) struct Hints {
+pub(crate) struct JobHintArgs {
     /// Keep the job's files in memory while they fit; a reboot loses them
     #[arg(long)]
     pub latency_sensitive: bool,
@@ -66,7 +66,7 @@ pub(crate) struct Hints {
 
 /// The command-line arguments of `ebb job begin`.
 #[derive(Args, Debug)]
-pub(crate) struct JobBegin {
+pub(crate) struct JobBeginArgs {
     /// First part of the directory's name
     #[arg(long, value_name = "LABEL", default_value = "job")]
     pub label: String,
@@ -74,12 +74,12 @@ pub(crate) struct JobBegin {
     #[arg(long, value_name = "S", default_value_t = 3600)]
     pub hold: u64,
     #[command(flatten)]
-    pub hints: Hints,
+    pub hints: JobHintArgs,
 }
 
 /// The command-line arguments of `ebb job hold`.
 #[derive(Args, Debug)]
-pub(crate) struct JobHold {
+pub(crate) struct JobHoldArgs {
     /// Number or name of the job in `ebb job list`, or its label
     pub job: String,
     /// The job ends S seconds from now, unless it is held for longer
@@ -89,7 +89,7 @@ pub(crate) struct JobHold {
 
 /// The command-line arguments of `ebb job end`.
 #[derive(Args, Debug)]
-pub(crate) struct JobEnd {
+pub(crate) struct JobEndArgs {
     /// Numbers or names of jobs in `ebb job list`, or their labels
     #[arg(required = true, value_name = "JOB")]
     pub jobs: Vec<String>,
@@ -97,22 +97,22 @@ pub(crate) struct JobEnd {
 
 /// The argument of `ebb job show`: which job is meant.
 #[derive(Args, Debug)]
-pub(crate) struct OneJob {
+pub(crate) struct JobNameArg {
     /// Number or name of the job in `ebb job list`, or its label
     pub job: String,
 }
 
 /// The command-line arguments of `ebb job keep`.
 #[derive(Args, Debug)]
-pub(crate) struct JobKeep {
+pub(crate) struct JobKeepArgs {
     /// Path in the file system (ebb:/path or /path) of a file or directory in a job
     pub source: String,
     /// New path outside of jobs, or a directory to copy into
     pub target: String,
 }
 
-impl From<&Hints> for JobHints {
-    fn from(hints: &Hints) -> Self {
+impl From<&JobHintArgs> for JobHints {
+    fn from(hints: &JobHintArgs) -> Self {
         Self {
             latency_sensitive: hints.latency_sensitive,
             concurrency: hints.concurrency,
@@ -123,30 +123,30 @@ impl From<&Hints> for JobHints {
 }
 
 /// Runs the command `ebb job`.
-pub(crate) async fn job(cli: &Target, args: &Job) -> Result<(), CliError> {
+pub(crate) async fn job(cli: &Target, args: &JobArgs) -> Result<(), CliError> {
     match &args.subcommand {
         JobCommand::Run(args) => crate::jobs::run::run(cli, args).await,
-        JobCommand::Begin(args) => begin(cli, args).await,
-        JobCommand::Hold(args) => hold(cli, args).await,
-        JobCommand::End(args) => end(cli, &args.jobs).await,
-        JobCommand::List => list(cli).await,
-        JobCommand::Show(args) => show(cli, &args.job).await,
-        JobCommand::Keep(args) => keep(cli, args).await,
+        JobCommand::Begin(args) => begin_job(cli, args).await,
+        JobCommand::Hold(args) => extend_job_lifetime(cli, args).await,
+        JobCommand::End(args) => end_jobs(cli, &args.jobs).await,
+        JobCommand::List => print_jobs(cli).await,
+        JobCommand::Show(args) => print_job_details(cli, &args.job).await,
+        JobCommand::Keep(args) => copy_out_of_job(cli, args).await,
     }
 }
 
-async fn begin(cli: &Target, args: &JobBegin) -> Result<(), CliError> {
+async fn begin_job(cli: &Target, args: &JobBeginArgs) -> Result<(), CliError> {
     let hold = Duration::from_secs(args.hold);
-    let job = with_fs(cli, async |fs| {
+    let job = with_session(cli, async |fs| {
         Ok(fs.cluster().begin_job(&args.label, (&args.hints).into(), hold).await?)
     })
     .await?;
     if cli.json { output::json(&job_json(&job)) } else { output::line(&job.path()) }
 }
 
-async fn hold(cli: &Target, args: &JobHold) -> Result<(), CliError> {
+async fn extend_job_lifetime(cli: &Target, args: &JobHoldArgs) -> Result<(), CliError> {
     let hold = Duration::from_secs(args.hold);
-    let job = with_fs(cli, async |fs| {
+    let job = with_session(cli, async |fs| {
         let jobs = fs.cluster().jobs().await?;
         Ok(fs.cluster().hold_job(find_job(&jobs, &args.job)?.number, hold).await?)
     })
@@ -154,12 +154,12 @@ async fn hold(cli: &Target, args: &JobHold) -> Result<(), CliError> {
     if cli.json { output::json(&job_json(&job)) } else { Ok(()) }
 }
 
-pub(crate) async fn end(cli: &Target, names: &[String]) -> Result<(), CliError> {
-    with_fs(cli, async |fs| {
+pub(crate) async fn end_jobs(cli: &Target, names: &[String]) -> Result<(), CliError> {
+    with_session(cli, async |fs| {
         let jobs = fs.cluster().jobs().await?;
         let wanted: Result<Vec<_>, _> = names.iter().map(|name| find_job(&jobs, name)).collect();
         for job in wanted? {
-            end_and_report(cli, fs, job.number).await?;
+            end_job_and_print_usage(cli, fs, job.number).await?;
         }
         Ok(())
     })
@@ -168,7 +168,7 @@ pub(crate) async fn end(cli: &Target, names: &[String]) -> Result<(), CliError> 
 
 /// Ends a job, and prints how much storage the job has used. The report goes to standard error,
 /// because standard output belongs to the command that ran in the job.
-pub(crate) async fn end_and_report(
+pub(crate) async fn end_job_and_print_usage(
     cli: &Target,
     fs: &ebb_client::FileSystem,
     number: u64,
@@ -185,19 +185,19 @@ pub(crate) async fn end_and_report(
     Ok(())
 }
 
-async fn list(cli: &Target) -> Result<(), CliError> {
+async fn print_jobs(cli: &Target) -> Result<(), CliError> {
     let jobs = all_jobs(cli).await?;
     if cli.json {
         return output::json(&jobs.iter().map(job_json).collect::<Vec<_>>());
     }
     for job in &jobs {
-        output::line(&format!("{:<24} {}", job.name(), holder_text(job)))?;
+        output::line(&format!("{:<24} {}", job.name(), describe_job_lifetime(job)))?;
     }
     Ok(())
 }
 
-async fn show(cli: &Target, name: &str) -> Result<(), CliError> {
-    with_fs(cli, async |fs| {
+async fn print_job_details(cli: &Target, name: &str) -> Result<(), CliError> {
+    with_session(cli, async |fs| {
         let jobs = fs.cluster().jobs().await?;
         let job = find_job(&jobs, name)?;
         let (mut files, mut bytes) = (0u64, 0);
@@ -209,7 +209,7 @@ async fn show(cli: &Target, name: &str) -> Result<(), CliError> {
             Ok(())
         })
         .await
-        .map_err(error_at(&path))?;
+        .map_err(error_with_path(&path))?;
         let capacity = fs.statfs().await?.capacity_bytes;
         if cli.json {
             let mut all = job_json(job);
@@ -219,7 +219,7 @@ async fn show(cli: &Target, name: &str) -> Result<(), CliError> {
             return output::json(&all);
         }
         output::line(&path)?;
-        output::line(&format!("  {}", holder_text(job)))?;
+        output::line(&format!("  {}", describe_job_lifetime(job)))?;
         output::line(&format!("  {files} files, {}", output::bytes(bytes)))?;
         let hints = &job.hints;
         let text = [
@@ -245,16 +245,16 @@ async fn show(cli: &Target, name: &str) -> Result<(), CliError> {
     .await
 }
 
-async fn keep(cli: &Target, args: &JobKeep) -> Result<(), CliError> {
-    let bytes = with_fs(cli, async |fs| {
-        let target = crate::jobs::paths::keep_target(fs, &args.target).await;
+async fn copy_out_of_job(cli: &Target, args: &JobKeepArgs) -> Result<(), CliError> {
+    let bytes = with_session(cli, async |fs| {
+        let target = crate::jobs::paths::resolve_job_keep_target(fs, &args.target).await;
         let (from, mut to) =
             (cluster_path(without_mount_point(&args.source)), cluster_path(&target).to_vec());
         if fs.resolve_following(&to).await.is_ok_and(|a| a.kind == FileKind::Directory) {
             let names = ebb_client::path::components(from)?;
             to = [&to[..], names.last().map_or(b"", Vec::as_slice)].join(&b'/');
         }
-        Ok(fs.copy(from, &to).await.map_err(error_at(&args.source))?.bytes)
+        Ok(fs.copy(from, &to).await.map_err(error_with_path(&args.source))?.bytes)
     })
     .await?;
     match cli.json {
@@ -301,7 +301,7 @@ fn ms_between(from_ns: i64, to_ns: i64) -> u64 {
 }
 
 /// Returns a line that says when a job began, and which session or time limit keeps the job alive.
-pub(crate) fn holder_text(job: &JobInfo) -> String {
+pub(crate) fn describe_job_lifetime(job: &JobInfo) -> String {
     let begun = output::age(ms_between(job.begun.0, now_ns()));
     if job.has_ended {
         return format!("began {begun} ago; its files are being removed");
@@ -322,7 +322,7 @@ pub(crate) fn holder_text(job: &JobInfo) -> String {
 
 pub(crate) fn job_json(job: &JobInfo) -> serde_json::Value {
     serde_json::json!({
-        "byte_seconds": crate::users::usage::used_json(job.used), "peak_bytes": job.peak_bytes,
+        "byte_seconds": crate::users::usage::byte_seconds_json(job.used), "peak_bytes": job.peak_bytes,
         "number": job.number, "name": job.name(), "label": job.label, "path": job.path(),
         "inode": InodeId::number(job.dir), "holder": job.holder, "until_ns": job.until.0,
         "begun_ns": job.begun.0, "hints": job.hints, "has_ended": job.has_ended,
@@ -332,7 +332,7 @@ pub(crate) fn job_json(job: &JobInfo) -> serde_json::Value {
 /// Lists all jobs. The query needs no session, so it works during a shutdown.
 pub(crate) async fn all_jobs(cli: &Target) -> Result<Vec<JobInfo>, CliError> {
     let query = Request::Query { session: SessionId(0), query: Query::Jobs };
-    match find::meta(cli)?.call(&query, TIMEOUT).await? {
+    match find::meta(cli)?.call(&query, LIST_JOBS_TIMEOUT).await? {
         Response::Query(reply) => match reply? {
             QueryReply::Jobs(jobs) => Ok(jobs),
             other => Err(CliError::new(format!("unexpected reply {other:?}"))),

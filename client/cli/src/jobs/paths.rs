@@ -7,7 +7,7 @@
 //! working directory is inside a mount, a relative path is refused: it could be relative to the
 //! working directory or to the cluster's root directory.
 
-use crate::files::session::{below_mount, with_fs};
+use crate::files::session::{path_relative_to_mount, with_session};
 use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
 use ebb_client::FileSystem;
@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Timeout for finding this cluster's mount, because a mount of another cluster may hang.
-const MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
+const FIND_MOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The directory that contains all job directories, relative to the cluster's root directory.
-const JOBS: &str = ".ebb/jobs";
+const JOBS_DIR: &str = ".ebb/jobs";
 
 /// The first of `mounts` that belongs to this cluster, and for which `accepts` returns true.
 async fn find_mount(
@@ -44,7 +44,7 @@ async fn find_mount(
         });
     }
     drop(sender);
-    tokio::time::timeout(MOUNT_TIMEOUT, found.recv()).await.ok().flatten()
+    tokio::time::timeout(FIND_MOUNT_TIMEOUT, found.recv()).await.ok().flatten()
 }
 
 /// Returns the value of `$EBB_JOB`: the local path of the job's directory, below a mount through
@@ -76,7 +76,7 @@ async fn to_cluster_path(fs: &FileSystem, path: &str, dir: &str) -> Option<Strin
 
 /// Resolves the target argument of `ebb job keep`. The target is taken as a path in the cluster. If
 /// the cluster has no such directory, the target may also be a local path below a mount.
-pub(crate) async fn keep_target(fs: &FileSystem, path: &str) -> String {
+pub(crate) async fn resolve_job_keep_target(fs: &FileSystem, path: &str) -> String {
     let exists_in_cluster = match fs.resolve_parent(path.as_bytes()).await {
         // The parent is the root directory, which always exists, so check the name itself: `/mnt`
         // may be a local mount point and not a directory in the cluster.
@@ -92,11 +92,11 @@ pub(crate) async fn keep_target(fs: &FileSystem, path: &str) -> String {
 /// Refuses a relative path while the working directory is a subdirectory of a mount. The command
 /// would resolve the path from the cluster's root directory, and might remove another file than the
 /// user means.
-pub(crate) fn refuse_if_ambiguous(path: &str) -> Result<(), CliError> {
+pub(crate) fn refuse_ambiguous_relative_path(path: &str) -> Result<(), CliError> {
     if path.starts_with('/') || path.starts_with("ebb:") {
         return Ok(());
     }
-    match std::env::current_dir().ok().and_then(|here| below_mount(&here)) {
+    match std::env::current_dir().ok().and_then(|here| path_relative_to_mount(&here)) {
         Some(here) if here != Path::new("") => Err(CliError::usage(format!(
             "{path}: paths begin at the cluster's root, not in this folder: write /{}",
             here.join(path).display()
@@ -107,13 +107,19 @@ pub(crate) fn refuse_if_ambiguous(path: &str) -> Result<(), CliError> {
 
 /// Rewrites each argument that is the local path of a job's file (below a mount) to the form
 /// `ebb:/path`.
-pub(crate) async fn translate(cli: &Target, paths: Vec<&mut String>) -> Result<(), CliError> {
-    if paths.iter().all(|path| !path.contains(JOBS) || mounts_containing(path, JOBS).is_empty()) {
+pub(crate) async fn translate_local_job_paths(
+    cli: &Target,
+    paths: Vec<&mut String>,
+) -> Result<(), CliError> {
+    if paths
+        .iter()
+        .all(|path| !path.contains(JOBS_DIR) || mounts_containing(path, JOBS_DIR).is_empty())
+    {
         return Ok(());
     }
-    with_fs(cli, async |fs| {
+    with_session(cli, async |fs| {
         for path in paths {
-            if let Some(translated) = to_cluster_path(fs, path, JOBS).await {
+            if let Some(translated) = to_cluster_path(fs, path, JOBS_DIR).await {
                 *path = translated;
             }
         }

@@ -2,10 +2,10 @@
 //!
 //! The job lives as long as this process's session with the cluster. A suspended process doesn't
 //! renew its session. So before Ctrl-Z suspends this process, the process asks the metadata leader
-//! to keep the job for [`STOPPED_HOLD`].
+//! to keep the job for [`SUSPENDED_JOB_LIFETIME`].
 
-use super::commands::Hints;
-use crate::files::session::with_fs_as;
+use super::commands::JobHintArgs;
+use crate::files::session::with_labelled_session;
 use clap::Args;
 use ebb_cli::child::{Signals, exit_code};
 use ebb_cli::exit::CliError;
@@ -22,36 +22,36 @@ use tokio::process::Command;
 
 /// How long a job is kept alive after `ebb job run` was suspended (Ctrl-Z). The time is limited,
 /// because a process that is killed while suspended can't end its job.
-const STOPPED_HOLD: Duration = Duration::from_secs(24 * 3_600);
+const SUSPENDED_JOB_LIFETIME: Duration = Duration::from_secs(24 * 3_600);
 /// Timeout of the call that extends the job's lifetime before Ctrl-Z suspends this process.
-const HOLD_TIMEOUT: Duration = Duration::from_secs(5);
+const EXTEND_JOB_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The command-line arguments of `ebb job run`.
 #[derive(Args, Debug)]
-pub(crate) struct JobRun {
+pub(crate) struct JobRunArgs {
     /// First part of the directory's name
     #[arg(long, value_name = "LABEL", default_value = "job")]
     pub label: String,
     #[command(flatten)]
-    pub hints: Hints,
+    pub hints: JobHintArgs,
     /// The command
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<OsString>,
 }
 
 /// Runs a command in a job, and exits with the command's exit code.
-pub(crate) async fn run(cli: &Target, args: &JobRun) -> Result<(), CliError> {
+pub(crate) async fn run(cli: &Target, args: &JobRunArgs) -> Result<(), CliError> {
     use Signal::{SIGHUP, SIGINT, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU};
     let session_label = format!("ebb job run {}", args.command[0].to_string_lossy());
-    let (code, ended) = with_fs_as(cli, &session_label, async |fs| {
+    let (code, ended) = with_labelled_session(cli, &session_label, async |fs| {
         let cluster = fs.cluster();
         // Catch signals before the job begins, so that no signal ends this process and leaves the
         // job behind.
         let end_signals = Signals::catch(&[SIGTERM, SIGHUP, SIGINT])?;
         let stop_signals = Signals::catch(&[SIGTSTP, SIGTTIN, SIGTTOU])?;
         let job = cluster.begin_job(&args.label, (&args.hints).into(), Duration::ZERO).await?;
-        let code = execute(cli, fs, &args.command, &job, end_signals, stop_signals).await;
-        let ended = crate::jobs::commands::end_and_report(cli, fs, job.number).await;
+        let code = run_child_in_job(cli, fs, &args.command, &job, end_signals, stop_signals).await;
+        let ended = crate::jobs::commands::end_job_and_print_usage(cli, fs, job.number).await;
         Ok((code?, ended))
     })
     .await?;
@@ -72,7 +72,7 @@ pub(crate) async fn run(cli: &Target, args: &JobRun) -> Result<(), CliError> {
 
 /// Runs the command with the job's directory in its environment. Returns its exit code, as a shell
 /// reports it.
-async fn execute(
+async fn run_child_in_job(
     cli: &Target,
     fs: &FileSystem,
     command: &[OsString],
@@ -105,7 +105,7 @@ async fn execute(
             ended = child.wait() => return ended.map(exit_code).map_err(failed),
             signal = end_signals.next() => signal,
             signal = stop_signals.next() => {
-                suspend(fs, job, &mut stop_signals, signal == Signal::SIGTSTP).await?;
+                extend_job_and_suspend_process(fs, job, &mut stop_signals, signal == Signal::SIGTSTP).await?;
                 continue;
             }
         };
@@ -120,7 +120,7 @@ async fn execute(
 
 /// Asks the metadata leader to keep the job alive, and then suspends this process with SIGSTOP.
 /// Returns when the process is continued. Tells the user only if `is_in_foreground` is set.
-async fn suspend(
+async fn extend_job_and_suspend_process(
     fs: &FileSystem,
     job: &JobInfo,
     stop_signals: &mut Signals,
@@ -129,9 +129,13 @@ async fn suspend(
     let (cluster, name) = (fs.cluster(), job.name());
     let notify = |text: String| drop(writeln!(std::io::stderr(), "ebb: {text}"));
     let mut continued = Signals::catch(&[Signal::SIGCONT])?;
-    let held = tokio::time::timeout(HOLD_TIMEOUT, cluster.hold_job(job.number, STOPPED_HOLD)).await;
+    let held = tokio::time::timeout(
+        EXTEND_JOB_CALL_TIMEOUT,
+        cluster.hold_job(job.number, SUSPENDED_JOB_LIFETIME),
+    )
+    .await;
     if is_in_foreground {
-        let hours = STOPPED_HOLD.as_secs() / 3_600;
+        let hours = SUSPENDED_JOB_LIFETIME.as_secs() / 3_600;
         notify(match held {
             Ok(Ok(_)) => format!("job {name} waits {hours} hours for its command to continue"),
             Ok(Err(e)) => format!("cannot hold job {name}: {e}"),

@@ -18,12 +18,12 @@ use std::time::Duration;
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long `ebb umount` waits for the mount to send its queued metadata changes. The time outlasts
 /// a leader election.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(20);
+const QUEUED_CHANGES_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The command-line arguments of `ebb mount`.
 #[derive(Args, Debug)]
-pub(crate) struct Mount {
+pub(crate) struct MountArgs {
     /// Where to mount; SOURCE is HOST:PORT[,…] of metadata servers, or a local cluster's directory
     #[arg(num_args = 1..=2, required = true, value_name = "[SOURCE] DIR")]
     pub target: Vec<String>,
@@ -48,7 +48,7 @@ pub(crate) struct Mount {
 
 /// The command-line arguments of `ebb umount`.
 #[derive(Args, Debug)]
-pub(crate) struct Umount {
+pub(crate) struct UmountArgs {
     /// Mount point
     pub target: PathBuf,
     /// Detach the mount even if it is busy
@@ -57,7 +57,7 @@ pub(crate) struct Umount {
 }
 
 /// Checks that `dir` can be a mount point, and unmounts a stale mount there whose process has died.
-pub(crate) fn prepare(dir: &Path) -> Result<PathBuf, CliError> {
+pub(crate) fn prepare_mount_point(dir: &Path) -> Result<PathBuf, CliError> {
     ebb_fuse::prepare(dir).map_err(|e| match e {
         MountError::Missing(_) | MountError::NotDirectory(_) => CliError::usage(e.to_string()),
         e => CliError::new(e.to_string()),
@@ -65,7 +65,7 @@ pub(crate) fn prepare(dir: &Path) -> Result<PathBuf, CliError> {
 }
 
 /// Runs the command `ebb mount`.
-pub(crate) async fn mount(cli: &Target, args: &Mount) -> Result<(), CliError> {
+pub(crate) async fn mount(cli: &Target, args: &MountArgs) -> Result<(), CliError> {
     // Only DIR is left here: `Cli::completed` has moved a SOURCE argument to `--cluster` or
     // `--dir`.
     let [dir] = args.target.as_slice() else {
@@ -81,7 +81,7 @@ pub(crate) async fn mount(cli: &Target, args: &Mount) -> Result<(), CliError> {
         let done = format!("{} is served by this program now", dir.display());
         return if cli.json { Ok(()) } else { output::line(&done) };
     }
-    let dir = prepare(dir)?;
+    let dir = prepare_mount_point(dir)?;
     // Check the cluster's address and key now, so that the user sees the error. The background
     // process would only write the error to its log.
     find::meta(cli)?;
@@ -94,7 +94,7 @@ pub(crate) async fn mount(cli: &Target, args: &Mount) -> Result<(), CliError> {
 
 /// Mounts in a separate process, for `ebb up --mount`.
 pub(crate) async fn mount_detached(cli: &Target, dir: &Path) -> Result<(), CliError> {
-    spawn_mount(cli, &prepare(dir)?, None, &[]).await
+    spawn_mount(cli, &prepare_mount_point(dir)?, None, &[]).await
 }
 
 /// Starts `ebb mount --foreground` as a new process, and waits until the mount appears.
@@ -172,7 +172,7 @@ async fn spawn_mount(
                 log_path.display()
             )));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -189,7 +189,7 @@ pub(crate) async fn local_mounts(cli: &Target) -> Vec<String> {
 }
 
 /// Runs the command `ebb umount`.
-pub(crate) async fn umount(args: &Umount) -> Result<(), CliError> {
+pub(crate) async fn umount(args: &UmountArgs) -> Result<(), CliError> {
     if !ebb_fuse::is_mounted(&args.target) {
         return Err(CliError::usage(format!("nothing is mounted on {}", args.target.display())));
     }
@@ -206,14 +206,14 @@ pub(crate) async fn umount(args: &Umount) -> Result<(), CliError> {
                 has_lost_changes = client.has_lost_changes;
                 break;
             }
-            if began.elapsed() > QUEUE_TIMEOUT {
+            if began.elapsed() > QUEUED_CHANGES_TIMEOUT {
                 return Err(CliError::unsafe_to_go_on(format!(
                     "{0} stays mounted: the cluster has not confirmed its last changes; see \
                      `ebb status`. After `ebb umount --lazy {0}` they are sent for one more hour",
                     args.target.display()
                 )));
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     unmount(&args.target, args.lazy)?;

@@ -8,11 +8,11 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 /// The names of the symbolic links under which mount(8) runs `ebb`.
-const NAMES: [&str; 2] = ["mount.ebb", "mount.fuse.ebb"];
+const HELPER_PROGRAM_NAMES: [&str; 2] = ["mount.ebb", "mount.fuse.ebb"];
 
 #[derive(Parser, Debug)]
 #[command(name = "mount.ebb", version, about = "The helper of mount(8) for `mount -t ebb`")]
-pub(crate) struct Helper {
+pub(crate) struct MountHelperArgs {
     /// HOST:PORT[,…] of metadata servers, or the directory of a cluster on this machine
     source: String,
     /// Mount point
@@ -38,16 +38,16 @@ pub(crate) struct Helper {
 }
 
 /// Whether mount(8) has started this program.
-pub(crate) fn is_invoked() -> bool {
+pub(crate) fn is_invoked_as_mount_helper() -> bool {
     let name = std::env::args_os().next();
     let name = name.as_deref().and_then(|n| Path::new(n).file_name());
-    name.is_some_and(|n| NAMES.iter().any(|known| n == *known))
+    name.is_some_and(|n| HELPER_PROGRAM_NAMES.iter().any(|known| n == *known))
 }
 
 /// Translates the arguments from mount(8) into a command line of `ebb mount`. Returns `None` if
 /// nothing is left to do: after a remount, or with `-f`.
-pub(crate) fn command_line() -> Result<Option<Vec<OsString>>, CliError> {
-    let helper = Helper::parse();
+pub(crate) fn translate_to_ebb_mount_args() -> Result<Option<Vec<OsString>>, CliError> {
+    let helper = MountHelperArgs::parse();
     if helper.fake {
         return Ok(None);
     }

@@ -20,17 +20,17 @@ use std::time::Duration;
 
 /// How long the new executable tries to reach the cluster in `ebb mount --upgrade`, before the
 /// upgrade is refused.
-const UPGRADE_TIMEOUT: Duration = Duration::from_secs(5);
+const UPGRADE_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Number of bytes that a mount reads ahead in one file. For a file that is not cached, each MiB is
 /// fetched over its own connection to S3.
-const READ_WINDOW_BYTES: u64 = 16 << 20;
+const READAHEAD_BYTES_PER_FILE: u64 = 16 << 20;
 
 /// The settings that a FUSE server stores with the mount's supervisor, for the server that replaces
 /// it after a crash or an upgrade. The files from which the first server read the settings may be
 /// gone by then.
 #[derive(Serialize, Deserialize)]
-struct SavedSettings {
+struct SavedMountSettings {
     mount_point: OsString,
     addresses: Vec<String>,
     /// The cluster key in hexadecimal. `None`: the mount uses a token instead.
@@ -40,16 +40,16 @@ struct SavedSettings {
     token: Option<String>,
 }
 
-impl SavedSettings {
+impl SavedMountSettings {
     fn parse(text: Option<&str>) -> Option<Self> {
         serde_json::from_str(text?).ok()
     }
 }
 
 /// The cluster's addresses and credential: from the saved settings, or else from the arguments.
-fn cluster(
+fn addresses_and_credential(
     cli: &Target,
-    saved: Option<&SavedSettings>,
+    saved: Option<&SavedMountSettings>,
 ) -> Result<(Vec<String>, Credential), CliError> {
     let Some(saved) = saved else { return find::cluster(cli) };
     let key = saved.key.as_deref().and_then(|key| ClusterKey::from_hex(key).ok());
@@ -108,21 +108,21 @@ pub(crate) async fn serve(
     let failed = |e: std::io::Error| CliError::new(e.to_string());
     let (stop, supervisor) = (ebb_fuse::stop_signal(), SupervisorLink::new().map_err(failed)?);
     if Role::own() == Role::Upgrade {
-        let saved = SavedSettings::parse(supervisor.memo().map_err(failed)?.as_deref());
-        check_cluster(cli, saved.as_ref())
+        let saved = SavedMountSettings::parse(supervisor.memo().map_err(failed)?.as_deref());
+        check_cluster_is_reachable(cli, saved.as_ref())
             .await
             .inspect_err(|e| supervisor.refuse(e.to_string()))?;
     }
     let handover = supervisor.take().map_err(failed)?;
-    let saved = SavedSettings::parse(handover.memo.as_deref());
+    let saved = SavedMountSettings::parse(handover.memo.as_deref());
     let dir = match &saved {
         Some(saved) => saved.mount_point.clone().into(),
         None if handover.is_mounted() => {
             std::path::absolute(dir).map_err(failed)?.components().collect()
         }
-        None => crate::mount::commands::prepare(dir)?,
+        None => crate::mount::commands::prepare_mount_point(dir)?,
     };
-    let (addresses, credential) = cluster(cli, saved.as_ref())?;
+    let (addresses, credential) = addresses_and_credential(cli, saved.as_ref())?;
     let MountOptions { read_only, allow_other, local_locks, metrics } = options;
     let mut config = MountConfig::new(&dir);
     // Put SOURCE into the mount table exactly as the user wrote it, because mount(8) compares that
@@ -141,8 +141,12 @@ pub(crate) async fn serve(
         _ => None,
     };
     let token = credential.token().map(Token::text);
-    let saved =
-        SavedSettings { mount_point: dir.clone().into(), addresses: addresses.clone(), key, token };
+    let saved = SavedMountSettings {
+        mount_point: dir.clone().into(),
+        addresses: addresses.clone(),
+        key,
+        token,
+    };
     let saved = serde_json::to_string(&saved).map_err(|e| failed(e.into()))?;
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let label =
@@ -152,7 +156,7 @@ pub(crate) async fn serve(
         let config = Config {
             queues_changes: true,
             keeps_small_files: false,
-            read_window_bytes: READ_WINDOW_BYTES,
+            read_window_bytes: READAHEAD_BYTES_PER_FILE,
             ..Config::default()
         };
         let fs = FileSystem::take_over(addresses, credential, &label, config, takeover).await?;
@@ -170,9 +174,12 @@ pub(crate) async fn serve(
 }
 
 /// Checks before an upgrade that this program can connect to the cluster.
-async fn check_cluster(cli: &Target, saved: Option<&SavedSettings>) -> Result<(), CliError> {
-    let (addresses, credential) = cluster(cli, saved)?;
-    let config = Config { timeout: UPGRADE_TIMEOUT, ..Config::default() };
+async fn check_cluster_is_reachable(
+    cli: &Target,
+    saved: Option<&SavedMountSettings>,
+) -> Result<(), CliError> {
+    let (addresses, credential) = addresses_and_credential(cli, saved)?;
+    let config = Config { timeout: UPGRADE_CONNECT_TIMEOUT, ..Config::default() };
     Ok(Cluster::connect(addresses, credential, "upgrade of a mount", config).await?.close().await?)
 }
 

@@ -13,14 +13,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// A mount's stats are taken as final when they have not changed for this long after the measured
-/// command ended, or after [`SETTLE_MAX`]. The wait is needed because the kernel closes a program's
-/// files after the program's exit.
-const SETTLED_AFTER: Duration = Duration::from_millis(20);
-const SETTLE_MAX: Duration = Duration::from_millis(200);
+/// command ended, or after [`FINAL_STATS_WAIT_MAX`]. The wait is needed because the kernel closes a
+/// program's files after the program's exit.
+const STATS_QUIET_PERIOD: Duration = Duration::from_millis(20);
+const FINAL_STATS_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// The command-line arguments of `ebb stats`.
 #[derive(clap::Args, Debug)]
-pub(crate) struct Stats {
+pub(crate) struct StatsArgs {
     /// The mount point, or a path below it
     mount: PathBuf,
     /// Print the stats since the mount began, and end; the default outside of a terminal
@@ -36,17 +36,20 @@ pub(crate) struct Stats {
 }
 
 /// Runs the command `ebb stats`.
-pub(crate) async fn stats(cli: &Target, args: &Stats) -> Result<(), CliError> {
+pub(crate) async fn stats(cli: &Target, args: &StatsArgs) -> Result<(), CliError> {
     let mount = mount_point(&args.mount)?;
-    let first = read(&mount)?;
+    let first = read_mount_stats(&mount)?;
     if !args.command.is_empty() {
         return measure_command(cli, &mount, &first, &args.command).await;
     }
     let is_screen = std::io::stdout().is_terminal() && !cli.json;
     match args.every.or((is_screen && !args.once).then_some(1)) {
-        Some(seconds) => live(cli, &mount, first, Duration::from_secs(seconds), is_screen).await,
+        Some(seconds) => {
+            print_stats_periodically(cli, &mount, first, Duration::from_secs(seconds), is_screen)
+                .await
+        }
         None if cli.json => output::json(&first),
-        None => output::line(&table(&mount, "since it was mounted", &first, None)),
+        None => output::line(&format_stats_table(&mount, "since it was mounted", &first, None)),
     }
 }
 
@@ -70,7 +73,7 @@ fn mount_point(path: &Path) -> Result<PathBuf, CliError> {
     })
 }
 
-fn read(mount: &Path) -> Result<MountStats, CliError> {
+fn read_mount_stats(mount: &Path) -> Result<MountStats, CliError> {
     MountStats::read(mount).map_err(|e| {
         let name = mount.display();
         CliError::new(match e.raw_os_error() {
@@ -88,8 +91,8 @@ fn read(mount: &Path) -> Result<MountStats, CliError> {
 
 /// Reads a mount's stats. Fails if the mount is now served by another process than when `earlier`
 /// was read, because the counters have then restarted.
-fn read_again(mount: &Path, earlier: &MountStats) -> Result<MountStats, CliError> {
-    let now = read(mount)?;
+fn read_stats_of_same_process(mount: &Path, earlier: &MountStats) -> Result<MountStats, CliError> {
+    let now = read_mount_stats(mount)?;
     if now.pid != earlier.pid {
         return Err(CliError::new(format!("{} was mounted anew", mount.display())));
     }
@@ -97,7 +100,7 @@ fn read_again(mount: &Path, earlier: &MountStats) -> Result<MountStats, CliError
 }
 
 /// Prints the mount's stats once per `period`, until a signal ends the process.
-async fn live(
+async fn print_stats_periodically(
     cli: &Target,
     mount: &Path,
     mut last: MountStats,
@@ -109,18 +112,25 @@ async fn live(
         if is_screen {
             // Redraw in place: the escape sequences move the cursor to the top, clear the rest of
             // each line, and clear the lines below.
-            let text = table(mount, "since it was mounted; Ctrl-C ends", &last, Some(&last_period));
+            let text = format_stats_table(
+                mount,
+                "since it was mounted; Ctrl-C ends",
+                &last,
+                Some(&last_period),
+            );
             let text = output::harmless(&text).replace('\n', "\x1b[K\n");
             writeln!(std::io::stdout(), "\x1b[H{text}\x1b[J")
                 .map_err(|e| CliError::of_printing(&e))?;
         }
         tokio::time::sleep(period).await;
-        let now = read_again(mount, &last)?;
+        let now = read_stats_of_same_process(mount, &last)?;
         (last_period, last) = (now.since(&last), now);
         if cli.json {
             output::line(&serde_json::json!(last_period).to_string())?;
         } else if !is_screen {
-            output::line(&(table(mount, "in this period", &last_period, None) + "\n"))?;
+            output::line(
+                &(format_stats_table(mount, "in this period", &last_period, None) + "\n"),
+            )?;
         }
     }
 }
@@ -154,11 +164,11 @@ async fn measure_command(
             let _ = kill(nix::unistd::Pid::from_raw(pid), signal);
         }
     };
-    let during = settled_stats(mount, before).await?.since(before);
+    let during = wait_for_final_stats(mount, before).await?.since(before);
     if cli.json {
         output::json(&during)?;
     } else {
-        let text = table(mount, &format!("while {name} ran"), &during, None);
+        let text = format_stats_table(mount, &format!("while {name} ran"), &during, None);
         let _ = writeln!(std::io::stderr(), "\n{}", output::harmless(&text));
     }
     match exit_code(ended) {
@@ -169,12 +179,15 @@ async fn measure_command(
 
 /// Waits until the last FUSE calls of a finished command have arrived, and returns the mount's
 /// stats. The elapsed time in the result excludes this wait.
-async fn settled_stats(mount: &Path, before: &MountStats) -> Result<MountStats, CliError> {
-    let (mut last, begun) = (read_again(mount, before)?, Instant::now());
+async fn wait_for_final_stats(mount: &Path, before: &MountStats) -> Result<MountStats, CliError> {
+    let (mut last, begun) = (read_stats_of_same_process(mount, before)?, Instant::now());
     loop {
-        tokio::time::sleep(SETTLED_AFTER).await;
-        let now = MountStats { elapsed_ms: last.elapsed_ms, ..read_again(mount, before)? };
-        if now.calls == last.calls || begun.elapsed() > SETTLE_MAX {
+        tokio::time::sleep(STATS_QUIET_PERIOD).await;
+        let now = MountStats {
+            elapsed_ms: last.elapsed_ms,
+            ..read_stats_of_same_process(mount, before)?
+        };
+        if now.calls == last.calls || begun.elapsed() > FINAL_STATS_WAIT_MAX {
             return Ok(now);
         }
         last = now;
@@ -182,7 +195,7 @@ async fn settled_stats(mount: &Path, before: &MountStats) -> Result<MountStats, 
 }
 
 /// Formats a duration in microseconds for people, such as "35 µs", "1.2 ms" or "4.0 s".
-fn time(us: u64) -> String {
+fn format_duration(us: u64) -> String {
     match us {
         0..1_000 => format!("{us} µs"),
         1_000..1_000_000 => format!("{:.1} ms", us as f64 / 1e3),
@@ -190,22 +203,28 @@ fn time(us: u64) -> String {
     }
 }
 
-fn mean(total_us: u64, count: u64) -> String {
-    total_us.checked_div(count).map_or("-".into(), time)
+fn format_mean_duration(total_us: u64, count: u64) -> String {
+    total_us.checked_div(count).map_or("-".into(), format_duration)
 }
 
 /// Formats a cache hit rate, such as "98 % of 1200 reads".
-fn hit_rate(hits: u64, all: u64, of: &str) -> String {
+fn format_hit_rate(hits: u64, all: u64, of: &str) -> String {
     (hits * 100).checked_div(all).map_or(format!("no {of}"), |n| format!("{n} % of {all} {of}"))
 }
 
 /// Formats a mount's stats as a text table. The rates per second come from `last_period` if it is
 /// given, and else from `stats`.
-fn table(mount: &Path, when: &str, stats: &MountStats, last_period: Option<&MountStats>) -> String {
+fn format_stats_table(
+    mount: &Path,
+    when: &str,
+    stats: &MountStats,
+    last_period: Option<&MountStats>,
+) -> String {
     let rate_source = last_period.unwrap_or(stats);
     let rate = |count: u64| (count * 1_000 / rate_source.elapsed_ms.max(1)).to_string();
     let rate_head = if last_period.is_some() { "now/s" } else { "per s" };
-    let mut text = format!("{}: {} {when}\n", mount.display(), time(stats.elapsed_ms * 1_000));
+    let mut text =
+        format!("{}: {} {when}\n", mount.display(), format_duration(stats.elapsed_ms * 1_000));
     let mut row = |name: &str, cells: [&str; 5]| {
         let [count, rate, total, mean, last] = cells;
         let _ = write!(text, "\n{name:<16}{count:>10}{rate:>9}{total:>11}{mean:>11}{last:>12}");
@@ -215,13 +234,14 @@ fn table(mount: &Path, when: &str, stats: &MountStats, last_period: Option<&Moun
     let mut calls: Vec<_> = stats.calls.iter().collect();
     calls.sort_by_key(|(_, calls)| std::cmp::Reverse(calls.total_us));
     for (name, calls) in calls {
-        let longest = || format!("> {}", time(BOUNDS_US[BOUNDS_US.len() - 1]));
+        let longest = || format!("> {}", format_duration(BOUNDS_US[BOUNDS_US.len() - 1]));
         let within = match calls.ended() {
             0 => "-".into(),
-            _ => calls.within_us(99).map_or_else(longest, time),
+            _ => calls.within_us(99).map_or_else(longest, format_duration),
         };
         let rate = rate(rate_source.calls.get(name).map_or(0, |calls| calls.count));
-        let (total, mean) = (time(calls.total_us), mean(calls.total_us, calls.ended()));
+        let (total, mean) =
+            (format_duration(calls.total_us), format_mean_duration(calls.total_us, calls.ended()));
         row(name, [&calls.count.to_string(), &rate, &total, &mean, &within]);
     }
     row("", [""; 5]);
@@ -232,15 +252,20 @@ fn table(mount: &Path, when: &str, stats: &MountStats, last_period: Option<&Moun
     {
         let name = format!("{} {kind}", if to == "s3" { "S3" } else { to });
         let data = if sent.bytes == 0 { String::new() } else { output::bytes(sent.bytes) };
-        let (total, mean) = (time(sent.total_us), mean(sent.total_us, sent.count));
+        let (total, mean) =
+            (format_duration(sent.total_us), format_mean_duration(sent.total_us, sent.count));
         row(&name, [&sent.count.to_string(), &rate(recent.count), &total, &mean, &data]);
     }
     let _ = write!(
         text,
         "\n\ncache hits      {} at the nodes; {} in the mount\n\
          memory          {} (at most {}): {} to be written, {} read ahead",
-        hit_rate(c.node_reads.count.saturating_sub(c.s3_reads.count), c.node_reads.count, "reads"),
-        hit_rate(c.metadata_hits, c.metadata_hits + c.metadata_misses, "look-ups"),
+        format_hit_rate(
+            c.node_reads.count.saturating_sub(c.s3_reads.count),
+            c.node_reads.count,
+            "reads"
+        ),
+        format_hit_rate(c.metadata_hits, c.metadata_hits + c.metadata_misses, "look-ups"),
         output::bytes(stats.resident_bytes),
         output::bytes(stats.resident_bytes_max),
         output::bytes(c.write_buffer_bytes),

@@ -2,9 +2,9 @@
 //! request has a body.
 
 use super::callers::Caller;
-use super::{Refusal, StatusCode};
+use super::{HttpFailure, StatusCode};
 use crate::observe::status::json::StatusJson;
-use crate::observe::watch::{Action, File, PAGE_FILES};
+use crate::observe::watch::{Action, ENTRIES_PER_PAGE_MAX, File};
 use crate::users::usage;
 use ebb_cli::clock::now_s;
 use ebb_controller::Layout;
@@ -17,23 +17,23 @@ use serde::Serialize;
 /// usage`.
 const BILL_PERIOD_S: u64 = 30 * 86_400;
 
-fn bad_request(why: impl Into<String>) -> Refusal {
-    Refusal(StatusCode::BAD_REQUEST, why.into())
+fn bad_request(why: impl Into<String>) -> HttpFailure {
+    HttpFailure(StatusCode::BAD_REQUEST, why.into())
 }
 
-fn json(value: &impl Serialize) -> Result<String, Refusal> {
+fn to_json_body(value: &impl Serialize) -> Result<String, HttpFailure> {
     serde_json::to_string(value)
-        .map_err(|e| Refusal(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
+        .map_err(|e| HttpFailure(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
 }
 
 /// Handles the request `/api/NAME?QUERY`, and returns the body of the reply as JSON.
-pub(super) async fn answer(
+pub(super) async fn handle_api_request(
     caller: &Caller,
     layout: Option<&Layout>,
     method: &Method,
     name: &str,
     query: &str,
-) -> Result<String, Refusal> {
+) -> Result<String, HttpFailure> {
     let argument = |wanted: &str| {
         let mut all = form_urlencoded::parse(query.as_bytes());
         all.find(|(name, _)| name == wanted).map(|(_, value)| value.into_owned())
@@ -42,10 +42,10 @@ pub(super) async fn answer(
     let is_action = matches!(name, "flush" | "warm" | "evict" | "scale");
     let wanted = if is_action { Method::POST } else { Method::GET };
     if *method != wanted {
-        return Err(Refusal(StatusCode::METHOD_NOT_ALLOWED, format!("use {wanted}")));
+        return Err(HttpFailure(StatusCode::METHOD_NOT_ALLOWED, format!("use {wanted}")));
     }
-    if is_action && !caller.may_act {
-        return Err(Refusal(StatusCode::FORBIDDEN, "this link may only read".into()));
+    if is_action && !caller.may_run_actions {
+        return Err(HttpFailure(StatusCode::FORBIDDEN, "this link may only read".into()));
     }
     let watcher = &caller.watcher;
     let outcome = match name {
@@ -54,34 +54,39 @@ pub(super) async fn answer(
             let after = after.map_err(|_| bad_request("after_ms is a time in ms since 1970"))?;
             let mut overview = watcher.overview().await?;
             if let Some(cluster) = &mut overview.cluster {
-                cluster.safety.add_local_facts(layout);
+                cluster.safety.add_local_cluster_warnings(layout);
                 cluster.points.retain(|point| point.at_ms > after);
                 cluster.decisions.retain(|decision| decision.at_ms > after);
             }
-            return json(&overview);
+            return to_json_body(&overview);
         }
-        "status" => return json(&StatusJson::fetch(&watcher.meta).await?),
+        "status" => return to_json_body(&StatusJson::fetch(&watcher.meta).await?),
         "usage" => {
             let lines =
-                usage::bill(&watcher.meta, now_s().saturating_sub(BILL_PERIOD_S), None).await?;
-            return json(&lines.iter().map(usage::line_json).collect::<Vec<_>>());
+                usage::fetch_bill(&watcher.meta, now_s().saturating_sub(BILL_PERIOD_S), None)
+                    .await?;
+            return to_json_body(&lines.iter().map(usage::bill_line_json).collect::<Vec<_>>());
         }
         "ls" => {
             let files = watcher.list(&path()?, &argument("after").unwrap_or_default()).await?;
-            return json(&files.iter().map(File::json).collect::<Vec<_>>());
+            return to_json_body(&files.iter().map(File::json).collect::<Vec<_>>());
         }
         "files" => {
             let ids = argument("ids").unwrap_or_default();
             let ids = ids.split(',').map(|id| Some((String::new(), InodeId(id.parse().ok()?))));
-            let ids = ids.collect::<Option<Vec<_>>>().filter(|ids| ids.len() <= PAGE_FILES);
             let ids =
-                ids.ok_or_else(|| bad_request(format!("give ids=1,2,3: at most {PAGE_FILES}")))?;
+                ids.collect::<Option<Vec<_>>>().filter(|ids| ids.len() <= ENTRIES_PER_PAGE_MAX);
+            let ids = ids.ok_or_else(|| {
+                bad_request(format!("give ids=1,2,3: at most {ENTRIES_PER_PAGE_MAX}"))
+            })?;
             let files = watcher.files(ids).await?;
-            return json(&files.iter().map(|f| f.as_ref().map(File::json)).collect::<Vec<_>>());
+            return to_json_body(
+                &files.iter().map(|f| f.as_ref().map(File::json)).collect::<Vec<_>>(),
+            );
         }
-        "flush" => watcher.act(Action::Flush, &path()?).await?,
-        "warm" => watcher.act(Action::Warm, &path()?).await?,
-        "evict" => watcher.act(Action::Evict, &path()?).await?,
+        "flush" => watcher.run_subtree_action(Action::Flush, &path()?).await?,
+        "warm" => watcher.run_subtree_action(Action::Warm, &path()?).await?,
+        "evict" => watcher.run_subtree_action(Action::Evict, &path()?).await?,
         "scale" => {
             let nodes = match argument("nodes").unwrap_or_default().as_str() {
                 "auto" => None,
@@ -95,7 +100,7 @@ pub(super) async fn answer(
             };
             watcher.scale(nodes, layout).await?
         }
-        _ => return Err(Refusal(StatusCode::NOT_FOUND, "there is no such request".into())),
+        _ => return Err(HttpFailure(StatusCode::NOT_FOUND, "there is no such request".into())),
     };
-    json(&serde_json::json!({ "outcome": outcome }))
+    to_json_body(&serde_json::json!({ "outcome": outcome }))
 }

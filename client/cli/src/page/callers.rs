@@ -4,8 +4,8 @@
 //! The web server verifies a token's secret itself, so an unauthenticated peer causes no call to
 //! the leader. The leader decides what the token may do.
 
-use super::{Refusal, StatusCode};
-use crate::observe::watch::Watcher;
+use super::{HttpFailure, StatusCode};
+use crate::observe::watch::ClusterWatcher;
 use crate::users::page_link::is_page_token;
 use ebb_cli::clock::now_s;
 use ebb_cli::exit::DENIED;
@@ -18,50 +18,50 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum number of concurrent web requests of one user.
-const REQUESTS_MAX: usize = 32;
+const REQUESTS_PER_USER_MAX: usize = 32;
 /// Maximum number of one user's tokens for which a connection to the metadata leader is kept open.
-const TOKENS_MAX: usize = 4;
+const CONNECTED_TOKENS_PER_USER_MAX: usize = 4;
 /// A user's connections are closed after this time without a request.
-const IDLE: Duration = Duration::from_secs(60);
+const USER_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A user's connections to the leader, and the limit on the user's requests.
 struct UserConnections {
-    requests: Arc<Semaphore>,
+    request_permits: Arc<Semaphore>,
     /// A client for each token. The most recently used one is last.
     clients: Vec<(Claims, MetaClient)>,
-    last_used: Instant,
+    last_used_at: Instant,
 }
 
-pub(super) struct Callers {
+pub(super) struct CallerAuthenticator {
     key: ClusterKey,
     /// The metadata client for an operator's link, whose token only this web server accepts. The
     /// client uses the cluster key, and connects at its first call.
-    operator: MetaClient,
+    operator_client: MetaClient,
     /// Each user's connections, keyed by the user's name and token epoch (which a revocation
     /// changes). So a revoked token can't use up the limits of the user's new tokens.
     users: Mutex<HashMap<(String, u64), UserConnections>>,
 }
 
 pub(super) struct Caller {
-    pub(super) watcher: Watcher,
+    pub(super) watcher: ClusterWatcher,
     /// Whether the caller may flush, warm, evict and scale. False only for an operator's link that
     /// was made read-only; for all other tokens the metadata leader checks the rights.
-    pub(super) may_act: bool,
+    pub(super) may_run_actions: bool,
 }
 
-fn unauthorized(why: impl Into<String>) -> Refusal {
-    Refusal(StatusCode::UNAUTHORIZED, why.into())
+fn unauthorized(why: impl Into<String>) -> HttpFailure {
+    HttpFailure(StatusCode::UNAUTHORIZED, why.into())
 }
 
-impl Callers {
+impl CallerAuthenticator {
     pub(super) fn new(key: ClusterKey, meta: Vec<String>) -> Self {
-        let operator = MetaClient::new(meta, Identity::new(key.clone(), Role::Controller));
-        Self { key, operator, users: Mutex::default() }
+        let operator_client = MetaClient::new(meta, Identity::new(key.clone(), Role::Controller));
+        Self { key, operator_client, users: Mutex::default() }
     }
 
     /// Returns the token in an `Authorization` header. Fails unless this cluster issued the token
     /// and the token has not expired.
-    pub(super) fn verify_token(&self, header: Option<&str>) -> Result<Token, Refusal> {
+    pub(super) fn verify_token(&self, header: Option<&str>) -> Result<Token, HttpFailure> {
         let text = header.and_then(|header| header.strip_prefix("Bearer "));
         let text = text
             .ok_or_else(|| unauthorized("this needs a token: `ebb page` prints a link with one"))?;
@@ -80,24 +80,28 @@ impl Callers {
 
     /// Counts a request against the user's limit of concurrent requests. Returns the permit, and a
     /// metadata client that has the token's rights.
-    fn admit(&self, token: &Token) -> Result<(OwnedSemaphorePermit, MetaClient), Refusal> {
+    fn admit_request(
+        &self,
+        token: &Token,
+    ) -> Result<(OwnedSemaphorePermit, MetaClient), HttpFailure> {
         let claims = token.claims();
         let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
         users.retain(|_, user| {
-            user.last_used.elapsed() < IDLE || Arc::strong_count(&user.requests) > 1
+            user.last_used_at.elapsed() < USER_IDLE_TIMEOUT
+                || Arc::strong_count(&user.request_permits) > 1
         });
         let user =
             users.entry((claims.user.clone(), claims.epoch)).or_insert_with(|| UserConnections {
-                requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
+                request_permits: Arc::new(Semaphore::new(REQUESTS_PER_USER_MAX)),
                 clients: Vec::new(),
-                last_used: Instant::now(),
+                last_used_at: Instant::now(),
             });
-        user.last_used = Instant::now();
-        let permit = Arc::clone(&user.requests).try_acquire_owned().map_err(|_| {
-            Refusal(StatusCode::TOO_MANY_REQUESTS, "too many of your requests wait".into())
+        user.last_used_at = Instant::now();
+        let permit = Arc::clone(&user.request_permits).try_acquire_owned().map_err(|_| {
+            HttpFailure(StatusCode::TOO_MANY_REQUESTS, "too many of your requests wait".into())
         })?;
         if is_page_token(claims) {
-            return Ok((permit, self.operator.clone()));
+            return Ok((permit, self.operator_client.clone()));
         }
         let client = match user.clients.iter().position(|(known, _)| known == claims) {
             Some(at) => user.clients.remove(at).1,
@@ -106,29 +110,32 @@ impl Callers {
                 // token can put any key into the token's text.
                 let server = ebb_rpc::tls::public_key(&self.key);
                 let token = Token::of_parts(claims.clone(), token.secret(), server);
-                MetaClient::new(self.operator.known_addresses(), Identity::new(token, Role::Client))
+                MetaClient::new(
+                    self.operator_client.known_addresses(),
+                    Identity::new(token, Role::Client),
+                )
             }
         };
         user.clients.push((claims.clone(), client.clone()));
-        user.clients.drain(..user.clients.len().saturating_sub(TOKENS_MAX));
+        user.clients.drain(..user.clients.len().saturating_sub(CONNECTED_TOKENS_PER_USER_MAX));
         Ok((permit, client))
     }
 
     /// Admits a request, and fetches the rights of its token, which [`Self::verify_token`] must
     /// have verified.
-    pub(super) async fn caller(&self, token: Token) -> Result<Caller, Refusal> {
+    pub(super) async fn caller(&self, token: Token) -> Result<Caller, HttpFailure> {
         let claims = token.claims();
         let user = Some(claims.user.as_str()).filter(|_| !is_page_token(claims));
         if user.is_none() && claims.caveats.iter().any(|c| matches!(c, Caveat::Volumes(_))) {
             return Err(unauthorized("an operator's link can't be narrowed to volumes"));
         }
-        let (permit, meta) = self.admit(&token)?;
-        let mut watcher = Watcher::new(meta, user).await.map_err(|e| match e.code() {
+        let (permit, meta) = self.admit_request(&token)?;
+        let mut watcher = ClusterWatcher::new(meta, user).await.map_err(|e| match e.code() {
             DENIED => unauthorized(e.to_string()),
             _ => e.into(),
         })?;
-        let may_act = user.is_some() || !claims.caveats.contains(&Caveat::ReadOnly);
+        let may_run_actions = user.is_some() || !claims.caveats.contains(&Caveat::ReadOnly);
         watcher.permit = Some(Arc::new(permit));
-        Ok(Caller { watcher, may_act })
+        Ok(Caller { watcher, may_run_actions })
     }
 }

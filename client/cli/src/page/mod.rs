@@ -1,10 +1,10 @@
 //! The cluster's web page (docs/run/WATCH.md). The gateway's process serves it.
 //!
-//! The path of a request: [`check_site`] refuses it if another site may have caused it. A file of
-//! `assets/` needs no token, because it is the same for all users. For a request below `/api/`,
-//! `callers.rs` verifies the token, and finds a connection to the leader that has the token's
-//! rights. `api.rs` then calls `observe::watch`, and returns JSON. The link with the token comes
-//! from `ebb page` (`users/page_link.rs`).
+//! The path of a request: [`refuse_cross_site_request`] refuses it if another site may have caused
+//! it. A file of `assets/` needs no token, because it is the same for all users. For a request
+//! below `/api/`, `callers.rs` verifies the token, and finds a connection to the leader that has
+//! the token's rights. `api.rs` then calls `observe::watch`, and returns JSON. The link with the
+//! token comes from `ebb page` (`users/page_link.rs`).
 //!
 //! The page has a port of its own, so it never shares an origin with objects that users upload. It
 //! shows names and sizes, and never a file's data. The token is in a header, which no other site
@@ -13,7 +13,7 @@
 mod api;
 mod callers;
 
-use callers::Callers;
+use callers::CallerAuthenticator;
 use ebb_cli::exit::{CliError, DENIED};
 use ebb_controller::Layout;
 use ebb_gateway::{GatewayConfig, Server, StartError};
@@ -30,21 +30,21 @@ use std::sync::Arc;
 /// Maximum number of concurrent connections to the web page's port.
 const CONNECTIONS_MAX: usize = 256;
 
-const SCRIPT: &str = "text/javascript; charset=utf-8";
+const JAVASCRIPT_CONTENT_TYPE: &str = "text/javascript; charset=utf-8";
 /// The web page's static files: URL path, content type and content.
-const FILES: [(&str, &str, &str); 7] = [
+const STATIC_FILES: [(&str, &str, &str); 7] = [
     ("/", "text/html; charset=utf-8", include_str!("assets/index.html")),
     ("/page.css", "text/css; charset=utf-8", include_str!("assets/page.css")),
     ("/icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
-    ("/page.js", SCRIPT, include_str!("assets/page.js")),
-    ("/base.js", SCRIPT, include_str!("assets/base.js")),
-    ("/tide.js", SCRIPT, include_str!("assets/tide.js")),
-    ("/files.js", SCRIPT, include_str!("assets/files.js")),
+    ("/page.js", JAVASCRIPT_CONTENT_TYPE, include_str!("assets/page.js")),
+    ("/base.js", JAVASCRIPT_CONTENT_TYPE, include_str!("assets/base.js")),
+    ("/tide.js", JAVASCRIPT_CONTENT_TYPE, include_str!("assets/tide.js")),
+    ("/files.js", JAVASCRIPT_CONTENT_TYPE, include_str!("assets/files.js")),
 ];
 
 /// The security headers that are added to each reply. With the Trusted Types policy, a browser
 /// refuses to parse any string as HTML.
-const HEADERS: [(&str, &str); 6] = [
+const SECURITY_HEADERS: [(&str, &str); 6] = [
     (
         "content-security-policy",
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -59,9 +59,9 @@ const HEADERS: [(&str, &str); 6] = [
 ];
 
 /// The status and the message of a request that fails.
-struct Refusal(StatusCode, String);
+struct HttpFailure(StatusCode, String);
 
-impl From<CliError> for Refusal {
+impl From<CliError> for HttpFailure {
     fn from(e: CliError) -> Self {
         let status = match e.code() {
             2 => StatusCode::BAD_REQUEST,
@@ -75,20 +75,24 @@ impl From<CliError> for Refusal {
 }
 
 /// Refuses requests that another site may have caused. A site can point its own host name at this
-/// server (DNS rebinding), so a host name must be in `hosts`. An IP address is always accepted,
-/// because it can't be rebound.
-fn check_site(headers: &HeaderMap, hosts: &[String], is_api: bool) -> Result<(), Refusal> {
+/// server (DNS rebinding), so a host name must be in `allowed_hosts`. An IP address is always
+/// accepted, because it can't be rebound.
+fn refuse_cross_site_request(
+    headers: &HeaderMap,
+    allowed_hosts: &[String],
+    is_api: bool,
+) -> Result<(), HttpFailure> {
     let text = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let host = text("host").unwrap_or_default();
     let is_allowed = |authority: Authority| {
         let name = authority.host();
         name.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>().is_ok()
             || name.eq_ignore_ascii_case("localhost")
-            || hosts.iter().any(|known| name.eq_ignore_ascii_case(known))
+            || allowed_hosts.iter().any(|known| name.eq_ignore_ascii_case(known))
     };
     if host.contains('@') || !host.parse().is_ok_and(is_allowed) {
         let why = "the page is not served under this host name: add it to the setting page_hosts";
-        return Err(Refusal(StatusCode::FORBIDDEN, why.into()));
+        return Err(HttpFailure(StatusCode::FORBIDDEN, why.into()));
     }
     let is_foreign = |origin: &str| origin.split_once("://").is_none_or(|(_, rest)| rest != host);
     // Check `Sec-Fetch-Site` only for API requests, because a link on another site may legitimately
@@ -97,28 +101,31 @@ fn check_site(headers: &HeaderMap, hosts: &[String], is_api: bool) -> Result<(),
     if text("origin").is_some_and(is_foreign)
         || !matches!(site, None | Some("same-origin" | "none"))
     {
-        return Err(Refusal(StatusCode::FORBIDDEN, "requests of other sites are refused".into()));
+        return Err(HttpFailure(
+            StatusCode::FORBIDDEN,
+            "requests of other sites are refused".into(),
+        ));
     }
     Ok(())
 }
 
-struct Page {
-    callers: Callers,
-    hosts: Vec<String>,
+struct WebPageServer {
+    callers: CallerAuthenticator,
+    allowed_hosts: Vec<String>,
     /// The directory of `ebb up`, if its controller has started this gateway.
     layout: Option<Layout>,
 }
 
-impl Page {
+impl WebPageServer {
     /// Handles an HTTP request, and returns the content type and the body of the reply.
-    async fn answer(&self, request: &Parts) -> Result<(&'static str, String), Refusal> {
+    async fn handle_request(&self, request: &Parts) -> Result<(&'static str, String), HttpFailure> {
         let path = request.uri.path();
         let name = path.strip_prefix("/api/");
-        check_site(&request.headers, &self.hosts, name.is_some())?;
+        refuse_cross_site_request(&request.headers, &self.allowed_hosts, name.is_some())?;
         let Some(name) = name else {
-            let file = FILES.iter().find(|file| file.0 == path);
+            let file = STATIC_FILES.iter().find(|file| file.0 == path);
             let file = file.filter(|_| matches!(request.method, Method::GET | Method::HEAD));
-            let missing = || Refusal(StatusCode::NOT_FOUND, "the page is at /".into());
+            let missing = || HttpFailure(StatusCode::NOT_FOUND, "the page is at /".into());
             return file.map(|(_, kind, text)| (*kind, (*text).to_owned())).ok_or_else(missing);
         };
         let token = request.headers.get(header::AUTHORIZATION).and_then(|v| v.to_str().ok());
@@ -130,21 +137,24 @@ impl Page {
         }
         let caller = self.callers.caller(token).await?;
         let query = request.uri.query().unwrap_or_default();
-        let answer = api::answer(&caller, self.layout.as_ref(), &request.method, name, query);
+        let answer =
+            api::handle_api_request(&caller, self.layout.as_ref(), &request.method, name, query);
         Ok(("application/json", answer.await?))
     }
 
-    async fn reply(&self, request: Parts) -> HttpResponse {
-        let (status, (kind, text)) = match self.answer(&request).await {
+    async fn http_response_for(&self, request: Parts) -> HttpResponse {
+        let (status, (kind, text)) = match self.handle_request(&request).await {
             Ok(answer) => (StatusCode::OK, answer),
-            Err(Refusal(status, why)) => {
+            Err(HttpFailure(status, why)) => {
                 (status, ("application/json", serde_json::json!({ "error": why }).to_string()))
             }
         };
         let mut reply = HttpResponse::new(Body::from(text));
         *reply.status_mut() = status;
         let scheme = (status == StatusCode::UNAUTHORIZED).then_some(("www-authenticate", "Bearer"));
-        for (name, value) in HEADERS.into_iter().chain([("content-type", kind)]).chain(scheme) {
+        for (name, value) in
+            SECURITY_HEADERS.into_iter().chain([("content-type", kind)]).chain(scheme)
+        {
             reply
                 .headers_mut()
                 .insert(HeaderName::from_static(name), HeaderValue::from_static(value));
@@ -161,15 +171,16 @@ pub(crate) fn start(
 ) -> Result<Option<SocketAddr>, StartError> {
     let Some(address) = config.page else { return Ok(None) };
     let address = server.serve_also(address, CONNECTIONS_MAX, |key| -> Answer {
-        let callers = Callers::new(key.clone(), config.meta);
+        let callers = CallerAuthenticator::new(key.clone(), config.meta);
         let dir = config.ready_file.as_ref().and_then(|file| file.ancestors().nth(2));
         let layout = dir.map(Layout::new).filter(Layout::exists);
-        let page = Arc::new(Page { callers, hosts: config.page_hosts, layout });
+        let page = Arc::new(WebPageServer { callers, allowed_hosts: config.page_hosts, layout });
         Box::new(move |request| {
             let page = Arc::clone(&page);
             // Run the request as a separate task, so that it keeps counting against the user's
             // limit if the browser disconnects: the metadata leader still works on the request.
-            let reply = tokio::spawn(async move { page.reply(request.into_parts().0).await });
+            let reply =
+                tokio::spawn(async move { page.http_response_for(request.into_parts().0).await });
             Box::pin(async move { reply.await.map_err(|e| s3s::HttpError::new(Box::new(e))) })
         })
     })?;

@@ -17,28 +17,28 @@ use time::format_description::well_known::Rfc3339;
 use tracing::field::{Field, Visit};
 
 /// Maximum number of lines that wait to be written to one audit file. Further lines are dropped.
-const WAITING_MAX: usize = 16_384;
+const QUEUED_LINES_MAX: usize = 16_384;
 /// Maximum number of bytes of one field's value in an audit line. A longer value is truncated.
-const VALUE_BYTES_MAX: usize = 2_048;
+const FIELD_VALUE_BYTES_MAX: usize = 2_048;
 /// Maximum size of an audit file in bytes. At this size the file is rotated.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Pause after each write to an audit file, so that lines accumulate and are written in batches.
 const BATCH_PAUSE: Duration = Duration::from_millis(20);
 
 /// Whether events of this target belong to the audit trail.
-pub(crate) fn is_audit(target: &str) -> bool {
+pub(crate) fn is_audit_target(target: &str) -> bool {
     target == AUDIT || target == AUDIT_ADMIN
 }
 
 /// An event's fields, as JSON.
-struct Fields(Vec<u8>);
+struct JsonEventFields(Vec<u8>);
 
-impl Visit for Fields {
+impl Visit for JsonEventFields {
     fn record_str(&mut self, field: &Field, value: &str) {
         let _ = write!(self.0, ",\"{}\":", field.name());
         let _ = serde_json::to_writer(
             &mut self.0,
-            &value[..value.floor_char_boundary(VALUE_BYTES_MAX)],
+            &value[..value.floor_char_boundary(FIELD_VALUE_BYTES_MAX)],
         );
     }
 
@@ -47,50 +47,56 @@ impl Visit for Fields {
     }
 }
 
-type Line = (OffsetDateTime, Fields);
+type AuditLine = (OffsetDateTime, JsonEventFields);
 
 /// One file of the audit trail. The file and its writer thread are created with the first line.
-struct Trail {
+struct AuditFile {
     /// The path of the audit file. `None`: the lines go to standard error.
     path: Option<PathBuf>,
-    lines: OnceLock<SyncSender<Line>>,
-    lost: Arc<AtomicU64>,
+    lines: OnceLock<SyncSender<AuditLine>>,
+    dropped_lines: Arc<AtomicU64>,
 }
 
-impl Trail {
-    fn add(&self, line: Line) {
+impl AuditFile {
+    fn add(&self, line: AuditLine) {
         let lines = self.lines.get_or_init(|| {
-            let (lines, waiting) = sync_channel(WAITING_MAX);
-            let (path, lost) = (self.path.clone(), Arc::clone(&self.lost));
+            let (lines, waiting) = sync_channel(QUEUED_LINES_MAX);
+            let (path, dropped_lines) = (self.path.clone(), Arc::clone(&self.dropped_lines));
             let _ = std::thread::Builder::new()
-                .spawn(move || write_all(path.as_deref(), &waiting, &lost));
+                .spawn(move || run_writer_thread(path.as_deref(), &waiting, &dropped_lines));
             lines
         });
         if lines.try_send(line).is_err() {
-            self.lost.fetch_add(1, Ordering::Relaxed);
+            self.dropped_lines.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-fn write_all(path: Option<&Path>, waiting: &Receiver<Line>, lost: &AtomicU64) {
+fn run_writer_thread(
+    path: Option<&Path>,
+    waiting: &Receiver<AuditLine>,
+    dropped_lines: &AtomicU64,
+) {
     let time = |at: OffsetDateTime| at.format(&Rfc3339).unwrap_or_default();
     while let Ok(first) = waiting.recv() {
-        let (missing, mut text, mut lines) = (lost.swap(0, Ordering::Relaxed), Vec::new(), 0);
+        let (missing, mut text, mut lines) =
+            (dropped_lines.swap(0, Ordering::Relaxed), Vec::new(), 0);
         if missing > 0 {
             let _ = writeln!(text, "{{\"time\":\"{}\",\"lost\":{missing}}}", time(first.0));
         }
-        for (at, Fields(fields)) in [first].into_iter().chain(waiting.try_iter()).take(WAITING_MAX)
+        for (at, JsonEventFields(fields)) in
+            [first].into_iter().chain(waiting.try_iter()).take(QUEUED_LINES_MAX)
         {
             let _ = write!(text, "{{\"time\":\"{}\"", time(at));
             text.extend(fields.iter().chain(b"}\n"));
             lines += 1;
         }
         let written = match path {
-            Some(path) => append(path, &text),
+            Some(path) => append_to_audit_file(path, &text),
             None => std::io::stderr().write_all(&text),
         };
         if let Err(error) = written
-            && lost.fetch_add(missing + lines, Ordering::Relaxed) + missing == 0
+            && dropped_lines.fetch_add(missing + lines, Ordering::Relaxed) + missing == 0
         {
             // The target `ebb` sends this warning to the log, not to the audit trail.
             tracing::warn!(target: "ebb", %error, ?path, "the audit trail loses lines until its file can be written");
@@ -101,7 +107,7 @@ fn write_all(path: Option<&Path>, waiting: &Receiver<Line>, lost: &AtomicU64) {
 
 /// Appends `text` to the audit file, after rotating the file if it is full. A failed write is
 /// truncated away, so that no partial line remains.
-fn append(path: &Path, text: &[u8]) -> std::io::Result<()> {
+fn append_to_audit_file(path: &Path, text: &[u8]) -> std::io::Result<()> {
     if path.metadata().is_ok_and(|file| file.len() >= FILE_BYTES_MAX) {
         ebb_cli::log::rotate(path)?;
     }
@@ -111,30 +117,30 @@ fn append(path: &Path, text: &[u8]) -> std::io::Result<()> {
 }
 
 /// The layer of `tracing` that takes the events of the audit trail.
-pub(crate) struct Audit {
-    all: Trail,
-    admin: Trail,
+pub(crate) struct AuditLayer {
+    all: AuditFile,
+    admin: AuditFile,
 }
 
-impl Audit {
+impl AuditLayer {
     /// Creates the audit layer. It writes NAME.audit.jsonl and NAME.admin.jsonl, in `EBB_AUDIT_DIR`
     /// or else beside the log file NAME.log. If there is neither, the lines go to standard error.
-    pub(crate) fn beside(log: Option<&Path>, server: &str) -> Self {
+    pub(crate) fn beside_log_file(log: Option<&Path>, server: &str) -> Self {
         let dir = std::env::var_os("EBB_AUDIT_DIR").filter(|dir| !dir.is_empty());
         let name = log.and_then(Path::file_name).unwrap_or(server.as_ref());
         let base = dir.map(|dir| Path::new(&dir).join(name)).or(log.map(Path::to_owned));
-        let trail = |ending| Trail {
+        let trail = |ending| AuditFile {
             path: base.as_ref().map(|base| base.with_extension(ending)),
             lines: OnceLock::new(),
-            lost: Arc::default(),
+            dropped_lines: Arc::default(),
         };
         Self { all: trail("audit.jsonl"), admin: trail("admin.jsonl") }
     }
 }
 
-impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for Audit {
+impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for AuditLayer {
     fn on_event(&self, event: &tracing::Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
-        let mut fields = Fields(Vec::with_capacity(192));
+        let mut fields = JsonEventFields(Vec::with_capacity(192));
         event.record(&mut fields);
         let trail = if event.metadata().target() == AUDIT_ADMIN { &self.admin } else { &self.all };
         trail.add((OffsetDateTime::now_utc(), fields));

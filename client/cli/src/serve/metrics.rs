@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// Pause before the controller tries again to bind a metrics port that is in use.
-const BIND_PAUSE: Duration = Duration::from_secs(1);
+const BIND_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// Serves the controller's metrics, and retries while the metrics port is in use. A busy port must
 /// not stop the controller, because nothing else restarts the servers.
@@ -26,7 +26,7 @@ pub(crate) async fn serve_controller_metrics(layout: Layout) {
             Err(error) if std::mem::take(&mut is_first) => tracing::warn!(%error, "trying again"),
             Err(_) => {}
         }
-        tokio::time::sleep(BIND_PAUSE).await;
+        tokio::time::sleep(BIND_RETRY_PAUSE).await;
     };
     monitor.watch(ControllerMetrics { layout, leader: Mutex::default() });
     std::future::pending().await
@@ -54,7 +54,7 @@ impl ControllerMetrics {
 
     /// Returns the name and the metrics address of each local server, from the `.ready` file that a
     /// server writes once it serves.
-    fn servers(&self) -> Vec<(String, SocketAddr)> {
+    fn server_metrics_addresses(&self) -> Vec<(String, SocketAddr)> {
         let files = std::fs::read_dir(self.layout.run("")).into_iter().flatten().flatten();
         let server = |file: std::fs::DirEntry| {
             let name = file.file_name().to_str()?.strip_suffix(".ready")?.to_owned();
@@ -102,7 +102,7 @@ impl MetricsSource for ControllerMetrics {
             let labels = serde_json::json!({ "instance": name, "__metrics_path__": path });
             serde_json::json!({ "targets": [address], "labels": labels })
         };
-        let targets = [controller].into_iter().chain(self.servers()).map(target);
+        let targets = [controller].into_iter().chain(self.server_metrics_addresses()).map(target);
         Some(targets.collect::<serde_json::Value>().to_string())
     }
 }

@@ -4,7 +4,8 @@
 //! (`audit.rs`) to the log. [`serve`] makes a panic end the process (`panics.rs`), reads the file,
 //! and fills in its `${VARIABLES}`. `permissions.rs` takes the rights of other users from the
 //! server's directory and key file. Then the server's own crate runs until SIGTERM or SIGINT. If
-//! the server fails, [`record_failure`] writes the error to a file in which `ebb up` finds it.
+//! the server fails, [`write_failure_file_on_error`] writes the error to a file in which `ebb up`
+//! finds it.
 //!
 //! `metrics.rs` has the metrics of the controller and of the embedded S3 server.
 
@@ -13,7 +14,7 @@ pub(crate) mod metrics;
 mod panics;
 pub(crate) mod permissions;
 
-use crate::cluster::launch::{LocalLaunch, S3Config};
+use crate::cluster::launch::{LocalServerLauncher, S3Config};
 use clap::{Args, Subcommand};
 use ebb_cli::exit::CliError;
 use ebb_cli::signals::stop;
@@ -27,7 +28,7 @@ use std::path::{Path, PathBuf};
 
 /// The command-line arguments of `ebb serve`.
 #[derive(Args, Debug)]
-pub(crate) struct Serve {
+pub(crate) struct ServeArgs {
     /// Which server
     #[command(subcommand)]
     pub subcommand: ServerKind,
@@ -60,7 +61,7 @@ pub(crate) struct ConfigFile {
 }
 
 /// Runs a server until SIGTERM or SIGINT.
-pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
+pub(crate) async fn serve(args: &ServeArgs) -> Result<(), CliError> {
     panics::set_hook(match args.subcommand {
         ServerKind::Controller { .. } => AfterPanic::Restart,
         ServerKind::Gateway(_) => AfterPanic::AbortUnlessInS3s,
@@ -75,49 +76,52 @@ pub(crate) async fn serve(args: &Serve) -> Result<(), CliError> {
     match &args.subcommand {
         ServerKind::S3(file) => {
             let config: S3Config = read_config(file)?;
-            permissions::restrict_dir(&config.server.dir)?;
-            record_failure(config.ready_file.clone(), s3(config).await)
+            permissions::make_dir_private(&config.server.dir)?;
+            write_failure_file_on_error(
+                config.ready_file.clone(),
+                run_embedded_s3_server(config).await,
+            )
         }
         ServerKind::Meta(file) => {
             ebb_rpc::awake::follow_runtime();
             let mut config: ebb_metaplane::MetaConfig = read_config(file)?;
             config.planner = Some(ebb_controller::plan::plan_elsewhere);
-            permissions::restrict_secret(&config.key_file)?;
-            permissions::restrict_server_dir(&config.dir)?;
+            permissions::hide_secret_file_from_others(&config.key_file)?;
+            permissions::make_server_dir_private(&config.dir)?;
             let ready = config.ready_file.clone();
             if let Some(Err(e)) = memory_limit().map(|limit| config.fit(limit)) {
-                return record_failure(ready, Err(meta_error(e)));
+                return write_failure_file_on_error(ready, Err(meta_error(e)));
             }
             let result = ebb_metaplane::run(config, stop()?).await;
-            record_failure(ready, result.map_err(meta_error))
+            write_failure_file_on_error(ready, result.map_err(meta_error))
         }
         ServerKind::Data(file) => {
             let mut config: ebb_dataplane::NodeConfig = read_config(file)?;
-            permissions::restrict_secret(&config.key_file)?;
-            permissions::restrict_server_dir(&config.dir)?;
+            permissions::hide_secret_file_from_others(&config.key_file)?;
+            permissions::make_server_dir_private(&config.dir)?;
             let ready = config.ready_file.clone();
             if let Some(Err(e)) = memory_limit().map(|limit| config.fit(limit)) {
-                return record_failure(ready, Err(CliError::new(e.to_string())));
+                return write_failure_file_on_error(ready, Err(CliError::new(e.to_string())));
             }
-            let result = ebb_dataplane::run(config, stop_or_exit()?).await;
+            let result = ebb_dataplane::run(config, stop_signal_then_exit_on_second()?).await;
             if let Err(NodeError::Heartbeat(why @ HeartbeatError::Superseded)) = result {
                 // Exit with success: this is the normal end of a data node that another process has
                 // replaced, and an error would cause a restart.
                 tracing::info!(%why, "another process has replaced this node, which ends now");
                 return Ok(());
             }
-            record_failure(ready, result.map_err(|e| CliError::new(e.to_string())))
+            write_failure_file_on_error(ready, result.map_err(|e| CliError::new(e.to_string())))
         }
         ServerKind::Gateway(file) => {
             let config: ebb_gateway::GatewayConfig = read_config(file)?;
-            permissions::restrict_secret(&config.key_file)?;
-            record_failure(config.ready_file.clone(), gateway(config).await)
+            permissions::hide_secret_file_from_others(&config.key_file)?;
+            write_failure_file_on_error(config.ready_file.clone(), run_gateway(config).await)
         }
         ServerKind::Controller { directory } => {
-            permissions::restrict_dir(directory)?;
+            permissions::make_dir_private(directory)?;
             let layout = Layout::new(directory);
             tokio::spawn(metrics::serve_controller_metrics(layout.clone()));
-            Ok(ebb_controller::run(layout, LocalLaunch, stop()?).await?)
+            Ok(ebb_controller::run(layout, LocalServerLauncher, stop()?).await?)
         }
     }
 }
@@ -138,7 +142,10 @@ fn meta_error(e: ebb_metaplane::MetaError) -> CliError {
 
 /// If `result` is an error, writes it to a `.failed` file beside the server's ready file (`ready`),
 /// where `ebb up` looks for it. Returns `result` unchanged.
-fn record_failure(ready: Option<PathBuf>, result: Result<(), CliError>) -> Result<(), CliError> {
+fn write_failure_file_on_error(
+    ready: Option<PathBuf>,
+    result: Result<(), CliError>,
+) -> Result<(), CliError> {
     if let (Some(ready), Err(e)) = (ready, &result) {
         // Write the file atomically, because `ebb up` reads the file as soon as it exists.
         let report = format!("{}\n{e}", e.code());
@@ -161,15 +168,18 @@ fn raise_open_files_limit() {
 fn read_config<T: serde::de::DeserializeOwned>(file: &ConfigFile) -> Result<T, CliError> {
     let text = std::fs::read_to_string(&file.config)
         .map_err(|e| CliError::usage(format!("{}: {e}", file.config.display())))?;
-    permissions::restrict_secret(&file.config)?;
+    permissions::hide_secret_file_from_others(&file.config)?;
     let wrong = |why: String| CliError::usage(format!("{}: {why}", file.config.display()));
-    let text = with_variables(&text, |name| std::env::var(name).ok()).map_err(wrong)?;
+    let text = substitute_variables(&text, |name| std::env::var(name).ok()).map_err(wrong)?;
     toml::from_str(&text).map_err(|e| wrong(e.to_string()))
 }
 
 /// Replaces each `${NAME}` by the value of that variable, escaped for a TOML string. Comment lines
 /// stay as they are. `$${` stands for a literal `${`.
-fn with_variables(text: &str, variable: impl Fn(&str) -> Option<String>) -> Result<String, String> {
+fn substitute_variables(
+    text: &str,
+    variable: impl Fn(&str) -> Option<String>,
+) -> Result<String, String> {
     let mut done = String::new();
     for mut line in text.split_inclusive('\n') {
         let is_comment = line.trim_start().starts_with('#');
@@ -192,7 +202,8 @@ fn with_variables(text: &str, variable: impl Fn(&str) -> Option<String>) -> Resu
 
 /// Returns a future that completes at the first SIGTERM or SIGINT. A second signal ends the process
 /// at once, which loses no acknowledged write.
-fn stop_or_exit() -> Result<impl Future<Output = ()> + Send + 'static, CliError> {
+fn stop_signal_then_exit_on_second() -> Result<impl Future<Output = ()> + Send + 'static, CliError>
+{
     let first = stop()?;
     Ok(async {
         first.await;
@@ -204,7 +215,7 @@ fn stop_or_exit() -> Result<impl Future<Output = ()> + Send + 'static, CliError>
     })
 }
 
-async fn s3(config: S3Config) -> Result<(), CliError> {
+async fn run_embedded_s3_server(config: S3Config) -> Result<(), CliError> {
     let failed = |e: ebb_local_s3::ServerError| CliError::s3(e.to_string());
     let stopped = stop()?;
     let monitor = Monitor::open("s3", config.metrics).await;
@@ -212,7 +223,7 @@ async fn s3(config: S3Config) -> Result<(), CliError> {
     let server = ebb_local_s3::EmbeddedServer::start(config.server).await.map_err(failed)?;
     monitor.watch(metrics::S3Metrics(server.replies()));
     if let Some(path) = &config.ready_file {
-        write_ready(path, server.local_addr(), monitor.address(), None)?;
+        write_ready_file(path, server.local_addr(), monitor.address(), None)?;
     }
     tracing::info!(address = %server.local_addr(), "serving S3");
     stopped.await;
@@ -220,13 +231,13 @@ async fn s3(config: S3Config) -> Result<(), CliError> {
     Ok(())
 }
 
-async fn gateway(config: ebb_gateway::GatewayConfig) -> Result<(), CliError> {
+async fn run_gateway(config: ebb_gateway::GatewayConfig) -> Result<(), CliError> {
     let (stopped, ready) = (stop()?, config.ready_file.clone());
     let failed = |e: ebb_gateway::StartError| CliError::new(e.to_string());
     let mut server = ebb_gateway::Server::start(config.clone()).await.map_err(failed)?;
     let page = crate::page::start(&mut server, config).map_err(failed)?;
     if let Some(path) = &ready {
-        write_ready(path, server.address(), server.metrics_address(), page)?;
+        write_ready_file(path, server.address(), server.metrics_address(), page)?;
     }
     tracing::info!(address = %server.address(), "serving the files as objects");
     stopped.await;
@@ -234,7 +245,7 @@ async fn gateway(config: ebb_gateway::GatewayConfig) -> Result<(), CliError> {
     Ok(())
 }
 
-fn write_ready(
+fn write_ready_file(
     path: &Path,
     address: SocketAddr,
     metrics: Option<SocketAddr>,
@@ -255,9 +266,11 @@ mod tests {
             |name: &str| Some([("A", odd), ("N", "7")].iter().find(|v| v.0 == name)?.1.to_owned());
         let text = "# ${NONE}\na = \"<${A}>\"\nn = ${N}${N}\nb = \"$${A}$\"";
         let table: toml::Table =
-            with_variables(text, variable).expect("set").parse().expect("TOML");
+            substitute_variables(text, variable).expect("set").parse().expect("TOML");
         assert_eq!(table["a"].as_str(), Some(&*format!("<{odd}>")));
         assert_eq!((table["n"].as_integer(), table["b"].as_str()), (Some(77), Some("${A}$")));
-        assert!(with_variables("a = \"${B}\"", variable).expect_err("not set").contains("B is"));
+        assert!(
+            substitute_variables("a = \"${B}\"", variable).expect_err("not set").contains("B is")
+        );
     }
 }

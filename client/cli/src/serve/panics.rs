@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::time::Duration;
 
 /// Pause before the controller restarts, so that a panic at each start doesn't use up a CPU.
-const PAUSE: Duration = Duration::from_secs(1);
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// What happens after a panic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub(crate) fn set_hook(after: AfterPanic) {
             return;
         }
         if after == AfterPanic::Restart {
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(RESTART_PAUSE);
             let mut command = program::command(program::OWN);
             let error = command.args(std::env::args_os().skip(1)).exec();
             let _ = writeln!(std::io::stderr(), "cannot restart: {error}");

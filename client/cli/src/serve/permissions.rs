@@ -9,9 +9,9 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 /// The Unix permission bits for a file's group and for all other users.
-const GROUP_AND_OTHERS: u32 = 0o077;
+const GROUP_AND_OTHERS_MODE_BITS: u32 = 0o077;
 /// The Unix permission bits for users who are neither a file's owner nor in its group.
-const OTHERS: u32 = 0o007;
+const OTHERS_MODE_BITS: u32 = 0o007;
 /// The prefixes of the file names that metadata servers and data nodes create in their directories.
 const SERVER_FILE_PREFIXES: &[&str] = &[
     "building.",
@@ -29,19 +29,19 @@ const SERVER_FILE_PREFIXES: &[&str] = &[
 /// Sets the process's umask, so that only the owner can open the files that this process creates
 /// from now on.
 pub(crate) fn set_private_umask() {
-    umask(Mode::from_bits_truncate(GROUP_AND_OTHERS));
+    umask(Mode::from_bits_truncate(GROUP_AND_OTHERS_MODE_BITS));
 }
 
 /// Removes all permissions of the group and of other users from a directory that only Ebbtide uses.
 /// A missing directory is no error: the umask gives it the right mode when it is created.
-pub(crate) fn restrict_dir(dir: &Path) -> Result<(), CliError> {
-    clear_mode_bits(dir, GROUP_AND_OTHERS)
+pub(crate) fn make_dir_private(dir: &Path) -> Result<(), CliError> {
+    clear_mode_bits(dir, GROUP_AND_OTHERS_MODE_BITS)
 }
 
 /// Removes all permissions of the group and of other users from the directory of a metadata server
 /// or a data node. If the directory also contains files of other programs, only Ebbtide's files in
 /// it are changed.
-pub(crate) fn restrict_server_dir(dir: &Path) -> Result<(), CliError> {
+pub(crate) fn make_server_dir_private(dir: &Path) -> Result<(), CliError> {
     let failed = |e: std::io::Error| CliError::new(format!("{}: {e}", dir.display()));
     let entries = match std::fs::read_dir(dir) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -56,16 +56,16 @@ pub(crate) fn restrict_server_dir(dir: &Path) -> Result<(), CliError> {
             tracing::warn!(path = %path.display(), "this file is not Ebbtide's, so others may still read its directory");
             is_shared = true;
         } else if !entry.file_type().map_err(failed)?.is_symlink() {
-            clear_mode_bits(&entry.path(), GROUP_AND_OTHERS)?;
+            clear_mode_bits(&entry.path(), GROUP_AND_OTHERS_MODE_BITS)?;
         }
     }
-    if is_shared { Ok(()) } else { restrict_dir(dir) }
+    if is_shared { Ok(()) } else { make_dir_private(dir) }
 }
 
 /// Removes the permissions of other users from a key file or a configuration file that the operator
 /// wrote for a server. The file's group keeps its permissions.
-pub(crate) fn restrict_secret(file: &Path) -> Result<(), CliError> {
-    clear_mode_bits(file, OTHERS)
+pub(crate) fn hide_secret_file_from_others(file: &Path) -> Result<(), CliError> {
+    clear_mode_bits(file, OTHERS_MODE_BITS)
 }
 
 fn clear_mode_bits(path: &Path, bits: u32) -> Result<(), CliError> {
@@ -115,9 +115,9 @@ mod tests {
         let (own, shared) = (dir.path().join("own"), dir.path().join("shared"));
         let ours = [make(&own, "shard-0.ebb"), make(&shared, "shard-0.ebb")];
         let theirs = make(&shared, "thesis.tex");
-        restrict_server_dir(&own).expect("closed");
-        restrict_server_dir(&shared).expect("closed");
-        restrict_server_dir(&dir.path().join("missing")).expect("nothing to close");
+        make_server_dir_private(&own).expect("closed");
+        make_server_dir_private(&shared).expect("closed");
+        make_server_dir_private(&dir.path().join("missing")).expect("nothing to close");
         assert_eq!(ours.each_ref().map(|f| mode(f)), [0o600, 0o600]);
         assert_eq!((mode(&own), mode(&shared), mode(&theirs)), (0o700, 0o755, 0o644));
     }
@@ -128,7 +128,7 @@ mod tests {
         let key = dir.path().join("key");
         std::fs::write(&key, "").expect("written");
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o644)).expect("opened");
-        restrict_secret(&key).expect("closed");
+        hide_secret_file_from_others(&key).expect("closed");
         assert_eq!(mode(&key), 0o640);
     }
 }

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 /// The command-line arguments of `ebb env`.
 #[derive(Args, Debug)]
-pub(crate) struct Env {
+pub(crate) struct EnvArgs {
     /// Print the variables of the bucket itself, which gets each change only at its flush
     #[arg(long)]
     bucket: bool,
@@ -23,7 +23,7 @@ pub(crate) struct Env {
 
 /// The command-line arguments of `ebb login`.
 #[derive(Args, Debug)]
-pub(crate) struct Login {
+pub(crate) struct LoginArgs {
     /// A gateway that trusts the provider
     #[arg(long, env = "EBB_GATEWAY", value_name = "URL")]
     gateway: String,
@@ -32,13 +32,17 @@ pub(crate) struct Login {
     jwt_file: PathBuf,
 }
 
-type Variables = Vec<(&'static str, String)>;
+type EnvVariables = Vec<(&'static str, String)>;
 
 /// Runs the command `ebb env`.
-pub(crate) fn env(cli: &Target, args: &Env) -> Result<(), CliError> {
+pub(crate) fn env(cli: &Target, args: &EnvArgs) -> Result<(), CliError> {
     let url = args.gateway.as_deref();
     let layout = find::layout(cli)?;
-    let vars = if args.bucket { bucket(&layout)? } else { gateway(cli, &layout, url)? };
+    let vars = if args.bucket {
+        bucket_variables(&layout)?
+    } else {
+        gateway_variables(cli, &layout, url)?
+    };
     if cli.json {
         let map: serde_json::Map<String, serde_json::Value> =
             vars.into_iter().map(|(k, v)| (k.to_owned(), v.into())).collect();
@@ -50,29 +54,33 @@ pub(crate) fn env(cli: &Target, args: &Env) -> Result<(), CliError> {
     Ok(())
 }
 
-fn endpoint(url: String) -> Variables {
+fn endpoint_variables(url: String) -> EnvVariables {
     // s5cmd reads S3_ENDPOINT_URL.
     vec![("AWS_ENDPOINT_URL", url.clone()), ("S3_ENDPOINT_URL", url)]
 }
 
-fn credentials(key: S3Key) -> Variables {
+fn credential_variables(key: S3Key) -> EnvVariables {
     let region = ("AWS_REGION", "us-east-1".into());
     vec![("AWS_ACCESS_KEY_ID", key.access), ("AWS_SECRET_ACCESS_KEY", key.secret), region]
 }
 
-fn bucket(layout: &Layout) -> Result<Variables, CliError> {
+fn bucket_variables(layout: &Layout) -> Result<EnvVariables, CliError> {
     let config = layout.load()?;
     if !config.embedded_s3 {
-        return Ok(config.endpoint.map(endpoint).unwrap_or_default());
+        return Ok(config.endpoint.map(endpoint_variables).unwrap_or_default());
     }
     let url = layout.load_endpoints().ok().and_then(|e| e.s3);
     let url =
         url.ok_or_else(|| CliError::no_cluster("the embedded S3 server is not running: `ebb up`"))?;
     let key = S3Key { access: config.embedded_access_key, secret: config.embedded_secret_key };
-    Ok([endpoint(url), credentials(key)].concat())
+    Ok([endpoint_variables(url), credential_variables(key)].concat())
 }
 
-fn gateway(cli: &Target, layout: &Layout, url: Option<&str>) -> Result<Variables, CliError> {
+fn gateway_variables(
+    cli: &Target,
+    layout: &Layout,
+    url: Option<&str>,
+) -> Result<EnvVariables, CliError> {
     let url = match url {
         Some(url) => url.trim_end_matches('/').to_owned(),
         None if cli.cluster.is_none() => format!("http://{}", find::gateway(layout)?),
@@ -106,12 +114,13 @@ fn gateway(cli: &Target, layout: &Layout, url: Option<&str>) -> Result<Variables
         ("RCLONE_CONFIG_EBB_ENDPOINT", &url),
     ];
     let tool_variables = tool_variables.map(|(name, value)| (name, value.to_owned())).to_vec();
-    Ok([endpoint(url), credentials(find::s3_key(cli, layout)?), tool_variables].concat())
+    Ok([endpoint_variables(url), credential_variables(find::s3_key(cli, layout)?), tool_variables]
+        .concat())
 }
 
 /// Runs the command `ebb login`.
-pub(crate) async fn login(cli: &Target, args: &Login) -> Result<(), CliError> {
-    let Login { gateway: url, jwt_file } = args;
+pub(crate) async fn login(cli: &Target, args: &LoginArgs) -> Result<(), CliError> {
+    let LoginArgs { gateway: url, jwt_file } = args;
     let file = cli.token_file.as_ref().and_then(|file| std::path::absolute(file).ok());
     let file = file.ok_or_else(|| {
         CliError::usage("say where the token goes: --token-file, or EBB_TOKEN_FILE")

@@ -16,11 +16,11 @@ use ebb_rpc::Credential;
 use std::net::{Ipv4Addr, SocketAddr};
 
 /// Number of seconds for which the link to the web page that `ebb up` prints is valid.
-const VALID_S: u64 = 7 * 86_400;
+const LINK_VALIDITY_S: u64 = 7 * 86_400;
 
 /// Arguments of `ebb page`.
 #[derive(clap::Args, Debug)]
-pub(crate) struct Link {
+pub(crate) struct PageLinkArgs {
     /// The page's address; default: that of the cluster in --dir
     #[arg(long, env = "EBB_PAGE", value_name = "URL")]
     url: Option<String>,
@@ -37,7 +37,7 @@ fn page_token(key: &ClusterKey) -> Token {
     Token::new(key, ebb_rpc::tls::public_key(key), "operator", 0)
 }
 
-fn link(url: &str, token: Token, seconds: u64) -> Result<String, CliError> {
+fn link_with_expiring_token(url: &str, token: Token, seconds: u64) -> Result<String, CliError> {
     let token = token.narrow(Caveat::Until(now_s().saturating_add(seconds)));
     let token = token.map_err(|e| CliError::usage(e.to_string()))?;
     Ok(format!("{}/#token={}", url.trim_end_matches('/'), token.text()))
@@ -68,11 +68,16 @@ fn local_url(layout: &Layout) -> Result<String, CliError> {
 /// Returns the operator's link to the web page, which `ebb up` prints. `None`: the cluster has no
 /// web page.
 pub(crate) fn operator_link(layout: &Layout) -> Option<String> {
-    link(&local_url(layout).ok()?, page_token(&layout.load_key().ok()?), VALID_S).ok()
+    link_with_expiring_token(
+        &local_url(layout).ok()?,
+        page_token(&layout.load_key().ok()?),
+        LINK_VALIDITY_S,
+    )
+    .ok()
 }
 
 /// Runs the command `ebb page`.
-pub(crate) fn print(cli: &Target, args: &Link) -> Result<(), CliError> {
+pub(crate) fn print(cli: &Target, args: &PageLinkArgs) -> Result<(), CliError> {
     let credential = match find::token(cli)? {
         Some(token) => token,
         None => find::cluster(cli)?.1,
@@ -90,6 +95,6 @@ pub(crate) fn print(cli: &Target, args: &Link) -> Result<(), CliError> {
         Credential::Key(key) => page_token(key),
         other => other.token().cloned().ok_or_else(|| CliError::usage("give a token"))?,
     };
-    let link = link(&url, token, args.seconds)?;
+    let link = link_with_expiring_token(&url, token, args.seconds)?;
     if cli.json { output::json(&serde_json::json!({ "page": link })) } else { output::line(&link) }
 }

@@ -1,7 +1,7 @@
 //! `ebb token`: makes, narrows and shows tokens (docs/run/USERS.md).
 
-use super::limit::if_limited;
-use super::volume::{parse_volume, volumes};
+use super::limit::none_if_unlimited;
+use super::volume::{fetch_volumes, parse_volume_path};
 use clap::{Args, Subcommand};
 use ebb_cli::admin::{admin, unexpected};
 use ebb_cli::clock::now_s;
@@ -23,19 +23,19 @@ pub(crate) enum TokenCommand {
         #[arg(long, value_name = "USER")]
         user: Option<String>,
         #[command(flatten)]
-        caveats: Caveats,
+        caveats: TokenRestrictionArgs,
     },
     /// Print a weaker copy of your token; needs no cluster
-    Narrow(Caveats),
+    Narrow(TokenRestrictionArgs),
     /// Show what your token says; needs no cluster
     Show,
 }
 
 /// Restrictions of a token.
 #[derive(Args, Debug)]
-pub(crate) struct Caveats {
+pub(crate) struct TokenRestrictionArgs {
     /// Only this volume; may be repeated. /.ebb/jobs stands for the user's jobs
-    #[arg(long, value_name = "PATH", value_parser = parse_volume)]
+    #[arg(long, value_name = "PATH", value_parser = parse_volume_path)]
     pub volume: Vec<String>,
     /// No changes
     #[arg(long)]
@@ -48,11 +48,12 @@ pub(crate) struct Caveats {
 /// Runs the command `ebb token`.
 pub(crate) async fn token(cli: &Target, subcommand: &TokenCommand) -> Result<(), CliError> {
     let token = match subcommand {
-        TokenCommand::Create { user, caveats } => {
-            narrowed(token_for(cli, user.as_deref(), &caveats.volume).await?, caveats)?
-        }
-        TokenCommand::Narrow(caveats) => narrowed(own_token(cli)?, caveats)?,
-        TokenCommand::Show => return show(cli, &own_token(cli)?),
+        TokenCommand::Create { user, caveats } => restrict_token(
+            fetch_token_for_user(cli, user.as_deref(), &caveats.volume).await?,
+            caveats,
+        )?,
+        TokenCommand::Narrow(caveats) => restrict_token(read_callers_token(cli)?, caveats)?,
+        TokenCommand::Show => return print_token_claims(cli, &read_callers_token(cli)?),
     };
     match cli.json {
         true => output::json(&serde_json::json!({ "token": token.text() })),
@@ -60,7 +61,7 @@ pub(crate) async fn token(cli: &Target, subcommand: &TokenCommand) -> Result<(),
     }
 }
 
-fn narrowed(token: Token, caveats: &Caveats) -> Result<Token, CliError> {
+fn restrict_token(token: Token, caveats: &TokenRestrictionArgs) -> Result<Token, CliError> {
     let volumes = (!caveats.volume.is_empty()).then(|| Caveat::Volumes(caveats.volume.clone()));
     let until = caveats.seconds.map(|seconds| Caveat::Until(now_s().saturating_add(seconds)));
     let mut all =
@@ -68,16 +69,20 @@ fn narrowed(token: Token, caveats: &Caveats) -> Result<Token, CliError> {
     all.try_fold(token, Token::narrow).map_err(|e| CliError::usage(e.to_string()))
 }
 
-fn own_token(cli: &Target) -> Result<Token, CliError> {
+fn read_callers_token(cli: &Target) -> Result<Token, CliError> {
     let token = find::token(cli)?.and_then(|credential| credential.token().cloned());
     token.ok_or_else(|| CliError::usage("no token: set EBB_TOKEN, or use --token-file"))
 }
 
 /// Returns the token of `user` to which the command then adds its restrictions (caveats). Fails if
 /// that user may not use one of the volumes at `paths`.
-async fn token_for(cli: &Target, user: Option<&str>, paths: &[String]) -> Result<Token, CliError> {
+async fn fetch_token_for_user(
+    cli: &Target,
+    user: Option<&str>,
+    paths: &[String],
+) -> Result<Token, CliError> {
     let meta = find::meta(cli)?;
-    let all = volumes(&meta).await?;
+    let all = fetch_volumes(&meta).await?;
     let mut requested = Vec::new();
     for path in paths.iter().filter(|path| *path != JOBS_PATH) {
         requested.push(all.iter().find(|volume| volume.path == *path).ok_or_else(|| {
@@ -97,7 +102,7 @@ async fn token_for(cli: &Target, user: Option<&str>, paths: &[String]) -> Result
     let addresses = meta.addresses().to_vec();
     let identity =
         ebb_rpc::Identity::new(token.clone(), ebb_dataplane_protocol::auth::Role::Client);
-    let allowed = volumes(&MetaClient::new(addresses, identity)).await?;
+    let allowed = fetch_volumes(&MetaClient::new(addresses, identity)).await?;
     match requested.iter().find(|volume| allowed.iter().all(|v| v.path != volume.path)) {
         Some(VolumeStatus { path, .. }) => Err(CliError::new(format!(
             "{user} may not use /{path}: `ebb volume share /{path} {user}` allows it"
@@ -106,7 +111,7 @@ async fn token_for(cli: &Target, user: Option<&str>, paths: &[String]) -> Result
     }
 }
 
-fn show(cli: &Target, token: &Token) -> Result<(), CliError> {
+fn print_token_claims(cli: &Target, token: &Token) -> Result<(), CliError> {
     let claims = token.claims();
     let mut volumes: Option<Vec<String>> = None;
     for caveat in &claims.caveats {
@@ -116,7 +121,7 @@ fn show(cli: &Target, token: &Token) -> Result<(), CliError> {
         }
     }
     let (is_read_only, until) =
-        (claims.caveats.contains(&Caveat::ReadOnly), if_limited(claims.until()));
+        (claims.caveats.contains(&Caveat::ReadOnly), none_if_unlimited(claims.until()));
     if cli.json {
         return output::json(&serde_json::json!({
             "user": claims.user, "volumes": volumes, "read_only": is_read_only, "until": until,

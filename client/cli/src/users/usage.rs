@@ -1,7 +1,7 @@
 //! `ebb usage` and `ebb cache clear` (docs/run/USERS.md).
 
-use super::volume::volumes;
-use crate::files::session::subtrees;
+use super::volume::fetch_volumes;
+use crate::files::session::resolve_subtree_roots;
 use clap::{Args, Subcommand};
 use ebb_cli::admin::{admin, admin_within, unexpected};
 use ebb_cli::clock::now_s;
@@ -14,7 +14,7 @@ use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use std::time::Duration;
 
 /// Timeout for clearing the cache of one subtree. Its flush may take hours.
-const CLEAR_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+const CLEAR_CACHE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// The command-line arguments of `ebb usage`.
 #[derive(Args, Debug)]
@@ -25,7 +25,7 @@ pub(crate) struct Usage {
     /// Start of the bill, rounded down to the hour: 8h or 30d ago, or a day in UTC, such as
     /// 2026-12-01
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = parse_since)]
-    pub since: Since,
+    pub since: BillingPeriodStart,
     /// Print CSV, in byte-seconds
     #[arg(long, conflicts_with = "json")]
     pub csv: bool,
@@ -33,15 +33,15 @@ pub(crate) struct Usage {
 
 /// The start of the period that a usage bill covers.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Since {
+pub(crate) enum BillingPeriodStart {
     /// The period starts this many seconds before now.
     Ago(u64),
     /// The period starts at this time, in seconds since 1970.
     At(u64),
 }
 
-impl Since {
-    pub(crate) fn seconds_at(self, now: u64) -> u64 {
+impl BillingPeriodStart {
+    pub(crate) fn to_unix_seconds(self, now: u64) -> u64 {
         match self {
             Self::Ago(seconds) => now.saturating_sub(seconds),
             Self::At(seconds) => seconds,
@@ -49,16 +49,20 @@ impl Since {
     }
 }
 
-fn parse_since(text: &str) -> Result<Since, String> {
+fn parse_since(text: &str) -> Result<BillingPeriodStart, String> {
     match time::Date::parse(text, time::macros::format_description!("[year]-[month]-[day]")) {
-        Ok(day) => Ok(Since::At(day.midnight().assume_utc().unix_timestamp().max(0) as u64)),
-        Err(_) => parse_seconds(text).map(Since::Ago).map_err(|e| e + ", or a day: 2026-12-01"),
+        Ok(day) => {
+            Ok(BillingPeriodStart::At(day.midnight().assume_utc().unix_timestamp().max(0) as u64))
+        }
+        Err(_) => parse_seconds(text)
+            .map(BillingPeriodStart::Ago)
+            .map_err(|e| e + ", or a day: 2026-12-01"),
     }
 }
 
 /// The subcommands of `ebb cache`.
 #[derive(Subcommand, Debug)]
-pub(crate) enum Cache {
+pub(crate) enum CacheCommand {
     /// Flush a user's volumes, compare them with the bucket, and drop their data from the nodes
     Clear {
         /// Default: the token's user
@@ -73,7 +77,7 @@ fn byte_seconds(used: Used) -> [f64; 3] {
 }
 
 /// Formats a number of byte-seconds for people, such as "1.5 GiB·h" or "12 MiB·s".
-fn amount(byte_seconds: f64) -> String {
+fn format_byte_seconds(byte_seconds: f64) -> String {
     match byte_seconds < 3_600.0 * f64::from(1 << 30) {
         true => format!("{}·s", output::bytes(byte_seconds as u64)),
         false => format!("{}·h", output::bytes((byte_seconds / 3_600.0) as u64)),
@@ -81,24 +85,24 @@ fn amount(byte_seconds: f64) -> String {
 }
 
 /// The usage in byte-seconds, for `--json`.
-pub(crate) fn used_json(used: Used) -> serde_json::Value {
+pub(crate) fn byte_seconds_json(used: Used) -> serde_json::Value {
     let [stored, device, memory] = byte_seconds(used);
     serde_json::json!({ "stored": stored, "cached_device": device, "cached_memory": memory })
 }
 
-pub(crate) fn line_json(line: &Line) -> serde_json::Value {
+pub(crate) fn bill_line_json(line: &Line) -> serde_json::Value {
     let user = Some(&line.user).filter(|user| !user.is_empty());
-    serde_json::json!({ "user": user, "path": line.path, "byte_seconds": used_json(line.used) })
+    serde_json::json!({ "user": user, "path": line.path, "byte_seconds": byte_seconds_json(line.used) })
 }
 
 /// A sentence about the storage and the cache that a job has used so far.
 pub(crate) fn job_usage_text(job: &JobInfo) -> String {
     let [stored, device, memory] = byte_seconds(job.used);
-    let (peak, cached) = (output::bytes(job.peak_bytes), amount(device + memory));
+    let (peak, cached) = (output::bytes(job.peak_bytes), format_byte_seconds(device + memory));
     format!(
         "{} used {} stored and {cached} cached, with {peak} at most",
         job.name(),
-        amount(stored)
+        format_byte_seconds(stored)
     )
 }
 
@@ -112,7 +116,7 @@ fn csv_field(text: &str) -> String {
 
 /// Fetches the lines of the usage bill for the period from `since` (in seconds since 1970) until
 /// now.
-pub(crate) async fn bill(
+pub(crate) async fn fetch_bill(
     meta: &ebb_rpc::MetaClient,
     since: u64,
     user: Option<String>,
@@ -126,9 +130,11 @@ pub(crate) async fn bill(
 
 /// Runs the command `ebb usage`.
 pub(crate) async fn usage(cli: &Target, args: &Usage) -> Result<(), CliError> {
-    let lines = bill(&find::meta(cli)?, args.since.seconds_at(now_s()), args.user.clone()).await?;
+    let lines =
+        fetch_bill(&find::meta(cli)?, args.since.to_unix_seconds(now_s()), args.user.clone())
+            .await?;
     if cli.json {
-        return output::json(&lines.iter().map(line_json).collect::<Vec<_>>());
+        return output::json(&lines.iter().map(bill_line_json).collect::<Vec<_>>());
     }
     if args.csv {
         output::line("user,path,stored_byte_s,cached_device_byte_s,cached_memory_byte_s")?;
@@ -146,17 +152,17 @@ pub(crate) async fn usage(cli: &Target, args: &Usage) -> Result<(), CliError> {
     for of_user in lines.chunk_by(|a, b| a.user == b.user) {
         let user = of_user.first().map(|line| line.user.as_str()).filter(|user| !user.is_empty());
         let sum = of_user.iter().fold(Used::default(), |sum, line| sum.plus(line.used));
-        row(user.unwrap_or("(operators)"), byte_seconds(sum).map(amount))?;
+        row(user.unwrap_or("(operators)"), byte_seconds(sum).map(format_byte_seconds))?;
         for line in of_user {
-            row(&format!("  {}", line.path), byte_seconds(line.used).map(amount))?;
+            row(&format!("  {}", line.path), byte_seconds(line.used).map(format_byte_seconds))?;
         }
     }
     Ok(())
 }
 
 /// Runs the command `ebb cache`.
-pub(crate) async fn cache(cli: &Target, args: &Cache) -> Result<(), CliError> {
-    let Cache::Clear { user } = args;
+pub(crate) async fn cache(cli: &Target, args: &CacheCommand) -> Result<(), CliError> {
+    let CacheCommand::Clear { user } = args;
     let token_user = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
     let user = user.clone().or(token_user).ok_or_else(|| {
         CliError::usage("give --user; `ebb evict PATH` drops the cache of any directory")
@@ -164,11 +170,14 @@ pub(crate) async fn cache(cli: &Target, args: &Cache) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     let mut paths = Vec::new();
     let spinner = output::spinner("clearing the cache", cli.json);
-    for volume in volumes(&meta).await?.into_iter().filter(|v| v.owner.as_ref() == Some(&user)) {
+    for volume in
+        fetch_volumes(&meta).await?.into_iter().filter(|v| v.owner.as_ref() == Some(&user))
+    {
         let path = format!("/{}", volume.path);
         spinner.set_message(format!("clearing the cache of {path}"));
-        for inode in subtrees(cli, &path).await? {
-            let cleared = admin_within(&meta, AdminCall::Clear { inode }, CLEAR_TIMEOUT).await;
+        for inode in resolve_subtree_roots(cli, &path).await? {
+            let cleared =
+                admin_within(&meta, AdminCall::Clear { inode }, CLEAR_CACHE_TIMEOUT).await;
             cleared.map_err(|e| e.context(&path))?;
         }
         paths.push(path);

@@ -1,7 +1,7 @@
 //! `ebb user`: adds, lists and revokes users (docs/run/USERS.md).
 
-use super::limit::{if_limited, parse_count, parse_limit};
-use super::volume::volumes;
+use super::limit::{none_if_unlimited, parse_byte_limit, parse_count_limit};
+use super::volume::fetch_volumes;
 use clap::Subcommand;
 use ebb_cli::admin::{admin, unexpected};
 use ebb_cli::exit::CliError;
@@ -25,11 +25,11 @@ pub(crate) enum UserCommand {
         #[arg(long, value_name = "ISSUER=SUBJECT", value_parser = parse_login)]
         login: Vec<Login>,
         /// Space for all jobs of this user together, or "none"; it also sets --job-names
-        #[arg(long, value_name = "BYTES", value_parser = parse_limit)]
+        #[arg(long, value_name = "BYTES", value_parser = parse_byte_limit)]
         job_quota: Option<u64>,
         /// Most files and directories in those jobs, or "none"; default: one for each 64 KiB, at
         /// least 10,000 and at most 1,000,000
-        #[arg(long, value_name = "N", value_parser = parse_count, requires = "job_quota")]
+        #[arg(long, value_name = "N", value_parser = parse_count_limit, requires = "job_quota")]
         job_names: Option<u64>,
     },
     /// List the users
@@ -53,8 +53,8 @@ fn parse_login(text: &str) -> Result<Login, String> {
 /// Returns the default limit on the number of files and directories in a user's jobs, derived from
 /// the user's byte quota. The byte quota alone doesn't limit empty files, each of which takes space
 /// on the metadata servers' disks.
-fn default_job_names(bytes: u64) -> u64 {
-    if_limited(bytes).map_or(u64::MAX, |bytes| (bytes / (64 << 10)).clamp(10_000, 1_000_000))
+fn default_job_file_count_limit(bytes: u64) -> u64 {
+    none_if_unlimited(bytes).map_or(u64::MAX, |bytes| (bytes / (64 << 10)).clamp(10_000, 1_000_000))
 }
 
 /// Runs the command `ebb user`.
@@ -67,7 +67,7 @@ pub(crate) async fn user(cli: &Target, subcommand: &UserCommand) -> Result<(), C
             logins: login.clone(),
             job_limits: job_quota.map(|bytes| Limits {
                 bytes,
-                names: job_names.unwrap_or(default_job_names(bytes)),
+                names: job_names.unwrap_or(default_job_file_count_limit(bytes)),
             }),
         },
         UserCommand::Revoke { name } => Change::Revoke(name.clone()),
@@ -77,7 +77,7 @@ pub(crate) async fn user(cli: &Target, subcommand: &UserCommand) -> Result<(), C
     let UserCommand::Revoke { name } = subcommand else { return Ok(()) };
     // After a revocation, print with whom the user's volumes stay shared, because the holder of a
     // leaked token may have shared them.
-    for volume in volumes(&meta).await? {
+    for volume in fetch_volumes(&meta).await? {
         if volume.owner.as_ref() == Some(name) && !volume.shares.is_empty() {
             let users = Vec::from_iter(volume.shares.iter().map(|(user, _)| user.as_str()));
             eprintln!("/{} stays shared with {}", volume.path, users.join(", "));
@@ -99,9 +99,11 @@ async fn list_users(cli: &Target, meta: &MetaClient) -> Result<(), CliError> {
         notes.extend(user.is_admin.then(|| "admin".to_owned()));
         notes.extend(user.is_revoked.then(|| "revoked".to_owned()));
         notes.extend(
-            if_limited(user.job_limits.bytes).map(|n| format!("{} for jobs", output::bytes(n))),
+            none_if_unlimited(user.job_limits.bytes)
+                .map(|n| format!("{} for jobs", output::bytes(n))),
         );
-        notes.extend(if_limited(user.job_limits.names).map(|n| format!("{n} names in jobs")));
+        notes
+            .extend(none_if_unlimited(user.job_limits.names).map(|n| format!("{n} names in jobs")));
         notes.extend(user.logins.iter().map(|l| format!("login {}={}", l.issuer, l.subject)));
         output::line(format!("{:<16} {}", user.name, notes.join(", ")).trim_end())?;
     }
@@ -111,7 +113,7 @@ async fn list_users(cli: &Target, meta: &MetaClient) -> Result<(), CliError> {
 pub(crate) fn user_json(user: &User) -> serde_json::Value {
     serde_json::json!({
         "name": user.name, "admin": user.is_admin, "revoked": user.is_revoked,
-        "logins": user.logins, "job_quota": if_limited(user.job_limits.bytes),
-        "job_names": if_limited(user.job_limits.names),
+        "logins": user.logins, "job_quota": none_if_unlimited(user.job_limits.bytes),
+        "job_names": none_if_unlimited(user.job_limits.names),
     })
 }

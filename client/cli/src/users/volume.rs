@@ -1,7 +1,7 @@
 //! `ebb volume`: directories with an owner and a quota (docs/run/USERS.md).
 
-use super::limit::{if_limited, parse_count, parse_limit};
-use crate::files::session::{error_at, with_fs};
+use super::limit::{none_if_unlimited, parse_byte_limit, parse_count_limit};
+use crate::files::session::{error_with_path, with_session};
 use clap::{Args, Subcommand};
 use ebb_cli::admin::{admin, unexpected};
 use ebb_cli::exit::CliError;
@@ -15,7 +15,7 @@ use ebb_rpc::MetaClient;
 use std::time::Duration;
 
 /// Pause between two polls of a volume whose files are being counted.
-const POLL: Duration = Duration::from_millis(100);
+const USAGE_SCAN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The subcommands of `ebb volume`.
 #[derive(Subcommand, Debug)]
@@ -23,7 +23,7 @@ pub(crate) enum VolumeCommand {
     /// Make a directory a volume; it is made if it doesn't exist
     Create {
         /// The directory, such as /teams/vision
-        #[arg(value_parser = parse_volume)]
+        #[arg(value_parser = parse_volume_path)]
         path: String,
         /// The user who writes there, and pays; default: operators only
         #[arg(long, value_name = "USER")]
@@ -36,7 +36,7 @@ pub(crate) enum VolumeCommand {
     /// Let a user read a volume
     Share {
         /// The volume
-        #[arg(value_parser = parse_volume)]
+        #[arg(value_parser = parse_volume_path)]
         path: String,
         /// The user
         user: String,
@@ -51,7 +51,7 @@ pub(crate) enum VolumeCommand {
     #[command(group = clap::ArgGroup::new("limit").args(["bytes", "names"]).required(true).multiple(true))]
     Quota {
         /// The volume
-        #[arg(value_parser = parse_volume)]
+        #[arg(value_parser = parse_volume_path)]
         path: String,
         #[command(flatten)]
         quota: Quota,
@@ -59,7 +59,7 @@ pub(crate) enum VolumeCommand {
     /// Make a volume an ordinary directory again; the files stay
     Remove {
         /// The volume
-        #[arg(value_parser = parse_volume)]
+        #[arg(value_parser = parse_volume_path)]
         path: String,
     },
 }
@@ -69,14 +69,14 @@ pub(crate) enum VolumeCommand {
 #[group(skip)]
 pub(crate) struct Quota {
     /// Most bytes of files, or "none"
-    #[arg(long, value_name = "BYTES", value_parser = parse_limit)]
+    #[arg(long, value_name = "BYTES", value_parser = parse_byte_limit)]
     pub bytes: Option<u64>,
     /// Most files and directories, or "none"
-    #[arg(long, value_name = "N", value_parser = parse_count)]
+    #[arg(long, value_name = "N", value_parser = parse_count_limit)]
     pub names: Option<u64>,
 }
 
-pub(crate) fn parse_volume(text: &str) -> Result<String, String> {
+pub(crate) fn parse_volume_path(text: &str) -> Result<String, String> {
     let path = text.strip_prefix("ebb:").unwrap_or(text).trim_matches('/');
     match is_volume_path(path) {
         true => Ok(path.to_owned()),
@@ -101,22 +101,24 @@ pub(crate) async fn volume(cli: &Target, subcommand: &VolumeCommand) -> Result<(
             Change::Limit { path: path.clone(), bytes: quota.bytes, names: quota.names }
         }
         VolumeCommand::Remove { path } => Change::RemoveVolume(path.clone()),
-        VolumeCommand::List => return list_volumes(cli, &volumes(&meta).await?),
+        VolumeCommand::List => return list_volumes(cli, &fetch_volumes(&meta).await?),
     };
     admin(&meta, AdminCall::Change(change)).await?;
     let VolumeCommand::Create { path, .. } = subcommand else { return Ok(()) };
     make_directory(cli, path).await?;
     let spinner = output::spinner("counting the volume's files", cli.json);
-    while let Some(volume) = volumes(&meta).await?.iter().find(|v| v.path == *path && !v.counted) {
+    while let Some(volume) =
+        fetch_volumes(&meta).await?.iter().find(|v| v.path == *path && !v.counted)
+    {
         spinner.set_message(format!("counting the volume's files: {}", volume.names));
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(USAGE_SCAN_POLL_INTERVAL).await;
     }
     spinner.finish_and_clear();
     Ok(())
 }
 
 /// The volumes that the caller may use.
-pub(crate) async fn volumes(meta: &MetaClient) -> Result<Vec<VolumeStatus>, CliError> {
+pub(crate) async fn fetch_volumes(meta: &MetaClient) -> Result<Vec<VolumeStatus>, CliError> {
     match admin(meta, AdminCall::Volumes).await? {
         AdminReply::Volumes(all) => Ok(all),
         other => Err(unexpected(&other)),
@@ -126,7 +128,7 @@ pub(crate) async fn volumes(meta: &MetaClient) -> Result<Vec<VolumeStatus>, CliE
 /// Creates a volume's directory and its parents. The operator's command does this, because the
 /// token of the volume's user has no right to create them.
 async fn make_directory(cli: &Target, path: &str) -> Result<(), CliError> {
-    with_fs(cli, async |fs| {
+    with_session(cli, async |fs| {
         let mut dir = ebb_client::InodeId::ROOT;
         let depth = path.split('/').count();
         for (at, name) in path.split('/').map(str::as_bytes).enumerate() {
@@ -137,7 +139,7 @@ async fn make_directory(cli: &Target, path: &str) -> Result<(), CliError> {
                 Err(ClientError::Fs(FsError::Exists)) => fs.lookup(dir, name).await,
                 made => made,
             }
-            .map_err(error_at(path))?
+            .map_err(error_with_path(path))?
             .inode;
         }
         Ok(())
@@ -151,7 +153,7 @@ pub(crate) fn volume_json(v: &VolumeStatus) -> serde_json::Value {
     serde_json::json!({
         "path": format!("/{}", v.path), "owner": v.owner, "shares": shares,
         "bytes": v.bytes, "names": v.names, "counted": v.counted,
-        "quota": { "bytes": if_limited(v.limits.bytes), "names": if_limited(v.limits.names) },
+        "quota": { "bytes": none_if_unlimited(v.limits.bytes), "names": none_if_unlimited(v.limits.names) },
     })
 }
 
@@ -162,7 +164,7 @@ fn list_volumes(cli: &Target, all: &[VolumeStatus]) -> Result<(), CliError> {
     let width = all.iter().map(|v| v.path.chars().count()).max().unwrap_or(0);
     for v in all {
         let of = |limit, text: fn(u64) -> String| {
-            if_limited(limit).map_or(String::new(), |limit| format!(" of {}", text(limit)))
+            none_if_unlimited(limit).map_or(String::new(), |limit| format!(" of {}", text(limit)))
         };
         let shares = v.shares.iter().map(|(user, right)| match right {
             Right::Read => format!("; {user} reads"),

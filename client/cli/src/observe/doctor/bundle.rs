@@ -14,38 +14,38 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// Maximum number of bytes that a bundle includes from the end of each log file.
-const LOG_BYTES_MAX: u64 = 2 << 20;
+const LOG_TAIL_BYTES_MAX: u64 = 2 << 20;
 /// Maximum number of log files in a bundle. The newest files are included.
-const LOGS_MAX: usize = 64;
-const REMOVED: &str = "[removed]";
+const LOG_FILES_MAX: usize = 64;
+const REDACTION_PLACEHOLDER: &str = "[removed]";
 /// A setting or an environment variable is treated as a secret if its name contains one of these
 /// words.
-const SECRET_NAMES: [&str; 6] =
+const SECRET_NAME_KEYWORDS: [&str; 6] =
     ["secret", "token", "password", "access_key", "credential", "signature"];
 /// The prefixes of tokens and access keys. The rest of a word after one of them is a secret.
 const SECRET_PREFIXES: [&str; 5] = ["ebb1.", "EBB1", "eyJ", "AKIA", "ASIA"];
 /// Minimum length of a hexadecimal string that is redacted, because it may be the key of a cluster,
 /// a gateway, or the embedded S3 server.
-const KEY_DIGITS: usize = 40;
+const KEY_HEX_DIGITS_MIN: usize = 40;
 /// Minimum length of a value that is treated as a secret. Shorter values are harmless whatever
 /// their variable is called, as in `TOKENIZERS_PARALLELISM=false`.
 const SECRET_BYTES_MIN: usize = 8;
 /// The file with the environment variables of the servers' systemd units (docs/run/OPERATIONS.md).
-const UNITS_ENVIRONMENT: &str = "/etc/ebb/environment";
+const SYSTEMD_ENVIRONMENT_FILE: &str = "/etc/ebb/environment";
 
-fn is_secret(name: &str) -> bool {
+fn is_name_of_secret(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
-    SECRET_NAMES.iter().any(|part| name.contains(part)) && !name.ends_with("file")
+    SECRET_NAME_KEYWORDS.iter().any(|part| name.contains(part)) && !name.ends_with("file")
 }
 
 /// Replaces each secret value in a table of settings by a placeholder, and adds the value to
 /// `secrets`.
-fn take_secrets(table: &mut toml::Table, secrets: &mut Vec<String>) {
+fn redact_and_collect_secrets(table: &mut toml::Table, secrets: &mut Vec<String>) {
     for (name, value) in table {
         match value {
-            toml::Value::Table(inner) => take_secrets(inner, secrets),
-            toml::Value::String(text) if is_secret(name) => {
-                secrets.push(std::mem::replace(text, REMOVED.into()));
+            toml::Value::Table(inner) => redact_and_collect_secrets(inner, secrets),
+            toml::Value::String(text) if is_name_of_secret(name) => {
+                secrets.push(std::mem::replace(text, REDACTION_PLACEHOLDER.into()));
             }
             _ => {}
         }
@@ -54,7 +54,7 @@ fn take_secrets(table: &mut toml::Table, secrets: &mut Vec<String>) {
 
 /// Returns the byte ranges in `text` of values whose names suggest a secret. Recognises `name =
 /// "value"`, `name=value` and `a_name: value`.
-fn named_secrets(text: &str) -> Vec<Range<usize>> {
+fn find_secret_value_ranges(text: &str) -> Vec<Range<usize>> {
     const QUOTES: [char; 3] = ['"', '\'', '\\'];
     let (mut found, mut done) = (Vec::new(), 0);
     for (at, sign) in text.match_indices(['=', ':']) {
@@ -63,7 +63,7 @@ fn named_secrets(text: &str) -> Vec<Range<usize>> {
         let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
         let name = &before[before.trim_end_matches(is_name_char).len()..];
         let rest = text[at + 1..].trim_start_matches(' ');
-        let is_named = is_secret(name) && (sign == "=" || name.contains(['_', '-']));
+        let is_named = is_name_of_secret(name) && (sign == "=" || name.contains(['_', '-']));
         if is_named && !rest.starts_with(['{', '[']) {
             let value = rest.trim_start_matches(QUOTES);
             let is_quoted = value.len() < rest.len();
@@ -78,35 +78,41 @@ fn named_secrets(text: &str) -> Vec<Range<usize>> {
 
 /// Collects the secrets to redact: those in this process's environment, in the AWS credential
 /// files, and in the servers' settings.
-fn known_secrets(installation: &Installation) -> Vec<String> {
-    let variables = std::env::vars_os().filter(|(name, _)| is_secret(&name.to_string_lossy()));
+fn collect_local_secrets(installation: &Installation) -> Vec<String> {
+    let variables =
+        std::env::vars_os().filter(|(name, _)| is_name_of_secret(&name.to_string_lossy()));
     let mut secrets = Vec::from_iter(variables.map(|(_, v)| v.to_string_lossy().into_owned()));
     let named = ["AWS_SHARED_CREDENTIALS_FILE", "AWS_CONFIG_FILE"].map(std::env::var_os);
     let home = std::env::home_dir().unwrap_or_default();
     let default_files =
-        [home.join(".aws/credentials"), home.join(".aws/config"), UNITS_ENVIRONMENT.into()];
+        [home.join(".aws/credentials"), home.join(".aws/config"), SYSTEMD_ENVIRONMENT_FILE.into()];
     let files = named.into_iter().flatten().map(PathBuf::from).chain(default_files);
-    for file in files.chain(installation.settings.iter().cloned()) {
+    for file in files.chain(installation.config_files.iter().cloned()) {
         let text = std::fs::read_to_string(file).unwrap_or_default();
-        secrets.extend(named_secrets(&text).into_iter().map(|at| text[at].to_owned()));
+        secrets.extend(find_secret_value_ranges(&text).into_iter().map(|at| text[at].to_owned()));
     }
     secrets.retain(|secret| secret.len() >= SECRET_BYTES_MIN);
     secrets
 }
 
-fn without_secrets(text: &str, secrets: &[String]) -> String {
+fn redact_secrets(text: &str, secrets: &[String]) -> String {
     let known = secrets.iter().filter(|secret| secret.len() >= 4);
-    let text = known.fold(text.to_owned(), |text, secret| text.replace(secret, REMOVED));
+    let text =
+        known.fold(text.to_owned(), |text, secret| text.replace(secret, REDACTION_PLACEHOLDER));
     let (mut rest, mut redacted) = (0, String::with_capacity(text.len()));
-    for value in named_secrets(&text) {
-        redacted.extend([&text[rest..value.start], REMOVED]);
+    for value in find_secret_value_ranges(&text) {
+        redacted.extend([&text[rest..value.start], REDACTION_PLACEHOLDER]);
         rest = value.end;
     }
     redacted += &text[rest..];
     let mut text = String::with_capacity(redacted.len());
     for part in redacted.split_inclusive(|c: char| !c.is_ascii_hexdigit()) {
         let end = part.trim_start_matches(|c: char| c.is_ascii_hexdigit());
-        text.extend(if part.len() - end.len() < KEY_DIGITS { [part, ""] } else { [REMOVED, end] });
+        text.extend(if part.len() - end.len() < KEY_HEX_DIGITS_MIN {
+            [part, ""]
+        } else {
+            [REDACTION_PLACEHOLDER, end]
+        });
     }
     let ends_word = |c: char| c.is_whitespace() || "\"'&,".contains(c);
     let mut clean = String::with_capacity(text.len());
@@ -117,24 +123,24 @@ fn without_secrets(text: &str, secrets: &[String]) -> String {
         if let Some((scheme, rest)) = word.split_once("://")
             && let Some(at) = rest.split('/').next().and_then(|host| host.rfind('@'))
         {
-            clean.extend([scheme, "://", REMOVED]);
+            clean.extend([scheme, "://", REDACTION_PLACEHOLDER]);
             word = &rest[at..];
         }
         match SECRET_PREFIXES.iter().filter_map(|s| Some(word.find(s)? + s.len())).min() {
-            Some(start) => clean.extend([&word[..start], REMOVED, end]),
+            Some(start) => clean.extend([&word[..start], REDACTION_PLACEHOLDER, end]),
             None => clean.extend([word, end]),
         }
     }
     clean
 }
 
-/// Reads the last [`LOG_BYTES_MAX`] bytes of a log file, without a partial first line.
-fn tail(log: &Path) -> std::io::Result<String> {
+/// Reads the last [`LOG_TAIL_BYTES_MAX`] bytes of a log file, without a partial first line.
+fn read_log_tail(log: &Path) -> std::io::Result<String> {
     let mut file = std::fs::File::open(log)?;
     let skipped =
-        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_BYTES_MAX)))?;
+        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_TAIL_BYTES_MAX)))?;
     let mut bytes = Vec::new();
-    file.take(LOG_BYTES_MAX).read_to_end(&mut bytes)?;
+    file.take(LOG_TAIL_BYTES_MAX).read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);
     Ok(text.split_once('\n').filter(|_| skipped > 0).map_or(&*text, |(_, rest)| rest).to_owned())
 }
@@ -147,18 +153,18 @@ pub(super) fn write(
     findings: &str,
     status: Option<&ClusterStatus>,
 ) -> std::io::Result<()> {
-    let mut secrets = known_secrets(installation);
+    let mut secrets = collect_local_secrets(installation);
     let version = ebb_cli::target::version();
     let mut texts = vec![("doctor.txt".to_owned(), format!("ebb {version}\n\n{findings}\n"))];
     let status = status.and_then(|status| serde_json::to_string_pretty(status).ok());
     texts.extend(status.map(|text| ("status.json".into(), text)));
     let name_of = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    for path in &installation.settings {
+    for path in &installation.config_files {
         // Leave out a settings file that can't be parsed, because its secrets can't be found
         // reliably.
         let table = std::fs::read_to_string(path).ok().and_then(|text| text.parse().ok());
         let Some(mut table): Option<toml::Table> = table else { continue };
-        take_secrets(&mut table, &mut secrets);
+        redact_and_collect_secrets(&mut table, &mut secrets);
         texts.push((name_of(path), table.to_string()));
     }
     let logs = find::layout(cli).ok().and_then(|it| std::fs::read_dir(it.dir().join("log")).ok());
@@ -166,8 +172,8 @@ pub(super) fn write(
     let logs = logs.flatten().map(|entry| entry.path());
     let mut logs = Vec::from_iter(logs.filter(|path| path.extension().is_some_and(|e| e == "log")));
     logs.sort_by_cached_key(|log| log.metadata().map_or(0, |m| -m.mtime()));
-    for log in logs.iter().take(LOGS_MAX) {
-        let text = tail(log).unwrap_or_else(|e| format!("can't be read: {e}\n"));
+    for log in logs.iter().take(LOG_FILES_MAX) {
+        let text = read_log_tail(log).unwrap_or_else(|e| format!("can't be read: {e}\n"));
         texts.push((format!("log/{}", name_of(log)), text));
     }
     if !installation.meta.is_empty() {
@@ -181,7 +187,7 @@ pub(super) fn write(
     let pack = || {
         let mut archive = tar::Builder::new(flate2::write::GzEncoder::new(out, Default::default()));
         for (name, text) in &texts {
-            let (text, mut header) = (without_secrets(text, &secrets), tar::Header::new_gnu());
+            let (text, mut header) = (redact_secrets(text, &secrets), tar::Header::new_gnu());
             header.set_size(text.len() as u64);
             header.set_mode(0o600);
             header.set_mtime(std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs());
@@ -201,9 +207,9 @@ mod tests {
         let mut table =
             "key_file = 'k'\n[b]\ncredentials = { secret_key = 'hunter2' }".parse().unwrap();
         let mut secrets = Vec::new();
-        take_secrets(&mut table, &mut secrets);
+        redact_and_collect_secrets(&mut table, &mut secrets);
         let log = "é hunter2, #ebb1.hunter3 \"http://u:hunter4@s3/b?X-Amz-Signature=hunter5&a=b\"";
-        let clean = without_secrets(&format!("{table} {log} http://u:hunter6@s3/b"), &secrets);
+        let clean = redact_secrets(&format!("{table} {log} http://u:hunter6@s3/b"), &secrets);
         assert!(!clean.contains("hunter"), "{clean}");
         assert!(
             ["key_file = \"k\"", "@s3/b", "&a=b"].iter().all(|redacted| clean.contains(redacted)),
@@ -222,10 +228,10 @@ mod tests {
             "credentials = { secret_key = '7e57' }, credentials = '7e57:7e57'",
             &format!("é{key}é {key}"),
         ] {
-            let clean = without_secrets(text, &[]);
+            let clean = redact_secrets(text, &[]);
             assert!(!clean.contains("7e57"), "{clean}");
         }
         let harmless = format!("token: it has ended; token_file=/t cluster={} é=", &key[..32]);
-        assert_eq!(without_secrets(&harmless, &[]), harmless);
+        assert_eq!(redact_secrets(&harmless, &[]), harmless);
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Findings, Installation, Level};
 use crate::cluster::local::{dead_controller_warning, local_layout};
-use crate::observe::watch::{self, Safety, Watcher};
+use crate::observe::watch::{self, ClusterWatcher, DataSafety};
 use ebb_bucket::{Bucket, ErrorKind};
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::{CliError, DENIED};
@@ -19,25 +19,27 @@ use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
 
 /// Timeout for all requests to the bucket together.
-const BUCKET_TIMEOUT: Duration = Duration::from_secs(30);
+const BUCKET_CHECKS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum difference in seconds between this machine's clock and S3's clock that causes no
 /// warning. S3 reports its time in whole seconds, and refuses a request that is 15 minutes off.
-const CLOCK_OFF_S: u64 = 5;
-const SET_CLOCK: &str = "set the clock: `timedatectl set-ntp true`";
-const SEE_PAGE: &str = "docs/run/TROUBLESHOOTING.md has more, if this doesn't say what to do";
-const SEE_OPERATIONS: &str =
+const CLOCK_SKEW_S_MAX: u64 = 5;
+const ADVICE_SET_CLOCK: &str = "set the clock: `timedatectl set-ntp true`";
+const ADVICE_SEE_TROUBLESHOOTING: &str =
+    "docs/run/TROUBLESHOOTING.md has more, if this doesn't say what to do";
+const ADVICE_SEE_OPERATIONS: &str =
     "docs/run/OPERATIONS.md says how to add metadata servers on other machines";
-const SEE_BUCKETS: &str = "docs/run/BUCKETS.md has the policy, and what each S3 server supports";
+const ADVICE_SEE_BUCKETS: &str =
+    "docs/run/BUCKETS.md has the policy, and what each S3 server supports";
 
 /// Classifies the warnings in the cluster's status. Each row has the prefix of a warning's text,
 /// and the check name, severity and advice to report. Only the prefix is compared, because the rest
 /// of a warning may contain any file name.
-const WARNINGS: [(&str, &str, Level, &str); 7] = [
+const ADVICE_BY_WARNING_PREFIX: [(&str, &str, Level, &str); 7] = [
     ("S3 fails", "bucket", Level::Error, "check the S3 server, and the rights of the servers' key"),
-    ("the S3 server lacks", "bucket", Level::Warning, SEE_BUCKETS),
-    ("the credentials lack", "bucket", Level::Warning, SEE_BUCKETS),
-    ("there is only one metadata server", "copies", Level::Warning, SEE_OPERATIONS),
-    ("the clock of", "clocks", Level::Warning, SET_CLOCK),
+    ("the S3 server lacks", "bucket", Level::Warning, ADVICE_SEE_BUCKETS),
+    ("the credentials lack", "bucket", Level::Warning, ADVICE_SEE_BUCKETS),
+    ("there is only one metadata server", "copies", Level::Warning, ADVICE_SEE_OPERATIONS),
+    ("the clock of", "clocks", Level::Warning, ADVICE_SET_CLOCK),
     ("the disk of the metadata has", "disk", Level::Error, "`df` on the leader's machine shows it"),
     ("the disk of", "disk", Level::Warning, "`ebb doctor` on that machine times its syncs"),
 ];
@@ -46,7 +48,7 @@ const WARNINGS: [(&str, &str, Level, &str); 7] = [
 /// false if this shell has no credentials that S3 accepts.
 pub(super) async fn check_bucket(installation: &Installation, findings: &mut Findings) -> bool {
     let Some(config) = &installation.bucket else {
-        findings.ok("bucket", format!("not checked: {}", installation.why_no_bucket));
+        findings.ok("bucket", format!("not checked: {}", installation.bucket_skip_reason));
         return true;
     };
     let is_gateway_key = |key: String| ebb_gateway::is_gateway_key(&key);
@@ -80,13 +82,15 @@ pub(super) async fn check_bucket(installation: &Installation, findings: &mut Fin
             Ok(lacks) if lacks.is_empty() => {
                 findings.ok("bucket", "all rights are there, and all conditions hold");
             }
-            Ok(lacks) => lacks.iter().for_each(|l| findings.warning("bucket", l, SEE_BUCKETS)),
+            Ok(lacks) => {
+                lacks.iter().for_each(|l| findings.warning("bucket", l, ADVICE_SEE_BUCKETS))
+            }
             Err(e) => findings.error("bucket", e, "docs/run/BUCKETS.md has the policy for the key"),
         }
         true
     };
-    let Ok(has_credentials) = timeout(BUCKET_TIMEOUT, checks).await else {
-        let found = format!("S3 gave no answer for {name} within {BUCKET_TIMEOUT:?}");
+    let Ok(has_credentials) = timeout(BUCKET_CHECKS_TIMEOUT, checks).await else {
+        let found = format!("S3 gave no answer for {name} within {BUCKET_CHECKS_TIMEOUT:?}");
         findings.error("bucket", found, "check the endpoint, and a proxy or firewall before it");
         return true;
     };
@@ -95,8 +99,8 @@ pub(super) async fn check_bucket(installation: &Installation, findings: &mut Fin
         let (off, side) =
             (now.abs_diff(s3_time), if now > s3_time { "ahead of" } else { "behind" });
         let found = format!("this machine's clock is {} {side} S3's", output::age(off * 1000));
-        match off > CLOCK_OFF_S {
-            true => findings.warning("clocks", found, SET_CLOCK),
+        match off > CLOCK_SKEW_S_MAX {
+            true => findings.warning("clocks", found, ADVICE_SET_CLOCK),
             false => findings.ok("clocks", "this machine and S3 agree"),
         }
     }
@@ -105,7 +109,7 @@ pub(super) async fn check_bucket(installation: &Installation, findings: &mut Fin
 
 /// Returns a client of the metadata servers that the command line names, or else that a server's
 /// configuration file names. If a token is used, also returns the token's user.
-fn meta(
+fn meta_client_and_user(
     cli: &Target,
     installation: &Installation,
 ) -> Result<(MetaClient, Option<String>), CliError> {
@@ -127,17 +131,17 @@ pub(super) async fn check(
     installation: &Installation,
     findings: &mut Findings,
 ) -> Option<ClusterStatus> {
-    if let Some(dir) = installation.stopped.as_ref().map(|dir| dir.display()) {
+    if let Some(dir) = installation.stopped_cluster_dir.as_ref().map(|dir| dir.display()) {
         let found = format!("the cluster in {dir} has stopped, and may have files that S3 lacks");
         let advice = format!("`ebb up --dir {dir}` stores them. Don't delete that directory");
         findings.warning("cluster", found, &advice);
         return None;
     }
-    if !installation.is_running {
+    if !installation.is_cluster_running {
         findings.ok("cluster", "none runs here; `ebb up` starts one");
         return None;
     }
-    let (meta, user) = meta(cli, installation)
+    let (meta, user) = meta_client_and_user(cli, installation)
         .map_err(|e| {
             findings.error("cluster", e, "check --dir or --cluster, and the key or the token")
         })
@@ -146,7 +150,7 @@ pub(super) async fn check(
         findings.error("cluster", dead, "run that command");
     }
     let local = local_layout(cli).filter(|_| installation.meta.is_empty());
-    check_leader(meta, user.as_deref(), local.as_ref(), findings).await.unwrap_or_else(|e| {
+    check_cluster_status(meta, user.as_deref(), local.as_ref(), findings).await.unwrap_or_else(|e| {
         let advice = match e.code() {
             DENIED => "ask an admin for a new token (docs/run/USERS.md)",
             _ => "check the address, the key, and that more than half of the metadata servers run",
@@ -156,25 +160,25 @@ pub(super) async fn check(
     })
 }
 
-async fn check_leader(
+async fn check_cluster_status(
     meta: MetaClient,
     user: Option<&str>,
     local: Option<&Layout>,
     findings: &mut Findings,
 ) -> Result<Option<ClusterStatus>, CliError> {
-    let watcher = Watcher::new(meta, user).await?;
+    let watcher = ClusterWatcher::new(meta, user).await?;
     if let Some(user) = user.filter(|_| !watcher.is_operator()) {
         if let Some(map) = watcher.map().await? {
-            check_nodes(&map, &[], findings).await;
+            check_data_node_ports(&map, &[], findings).await;
         }
         findings.ok("cluster", format!("it takes the token of {user}; only operators see more"));
         return Ok(None);
     }
     let status = status_within(&watcher.meta, STATUS_TIMEOUT).await?;
     let voters = crate::cluster::meta::voters(&watcher.meta).await.unwrap_or_default();
-    check_nodes(&status.map, &status.cut_off, findings).await;
+    check_data_node_ports(&status.map, &status.cut_off, findings).await;
     // Report the same verdict on data safety as the web page and `ebb status`.
-    let mut safety = Safety::of(&status, &voters);
+    let mut safety = DataSafety::of(&status, &voters);
     safety.disk_loss += &watch::embedded_bucket_note(local);
     let verdict = format!("{}. {} {}", safety.headline, safety.detail, safety.disk_loss);
     match safety.level {
@@ -185,9 +189,9 @@ async fn check_leader(
         _ => findings.ok("data", verdict),
     }
     for warning in safety.warnings.iter().chain(&safety.notes) {
-        match WARNINGS.iter().find(|(begins, ..)| warning.starts_with(begins)) {
+        match ADVICE_BY_WARNING_PREFIX.iter().find(|(begins, ..)| warning.starts_with(begins)) {
             Some((_, check, level, advice)) => findings.add(*level, check, warning, advice),
-            None => findings.warning("cluster", warning, SEE_PAGE),
+            None => findings.warning("cluster", warning, ADVICE_SEE_TROUBLESHOOTING),
         }
     }
     Ok(Some(status))
@@ -195,7 +199,7 @@ async fn check_leader(
 
 /// Checks that the port of each core of each active data node accepts a TCP connection. Skips nodes
 /// that the metadata leader reports as cut off.
-async fn check_nodes(map: &ClusterMap, cut_off: &[CutOff], findings: &mut Findings) {
+async fn check_data_node_ports(map: &ClusterMap, cut_off: &[CutOff], findings: &mut Findings) {
     let is_cut_off = |id| cut_off.iter().any(|outage| outage.node == id);
     let nodes = map.nodes.iter();
     let nodes = nodes.filter(|node| node.state == NodeState::Active && !is_cut_off(node.id));

@@ -12,46 +12,46 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// Minimum limit of open files (`ulimit -n`) that a server needs for all its connections.
-const FILES_WANTED: u64 = 16_384;
+const OPEN_FILES_LIMIT_MIN: u64 = 16_384;
 /// A disk is reported as slow if a write and its fsync take longer than this. A hard disk takes
 /// about 10 ms, and NVMe under 1 ms.
-const SYNC_SLOW: Duration = Duration::from_millis(50);
+const SLOW_FSYNC_THRESHOLD: Duration = Duration::from_millis(50);
 /// Maximum number of fsyncs that the disk test measures. The test ends earlier after
-/// [`SYNCS_TIME_MAX`].
-const SYNCS_MAX: usize = 21;
-const SYNCS_TIME_MAX: Duration = Duration::from_secs(2);
+/// [`FSYNC_TEST_DURATION_MAX`].
+const TEST_FSYNCS_MAX: usize = 21;
+const FSYNC_TEST_DURATION_MAX: Duration = Duration::from_secs(2);
 /// Timeout for the test of a disk. A disk that needs longer is stalled.
-const DISK_TIMEOUT: Duration = Duration::from_secs(20);
+const DISK_TEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for reading a mount's stats. The mount answers from memory, without the cluster.
-const MOUNT_TIMEOUT: Duration = Duration::from_secs(3);
+const MOUNT_STATS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs all checks of this machine, except the check of free ports. Blocks the calling thread.
 pub(super) fn check(dirs: &[PathBuf]) -> Findings {
     let mut findings = Findings::default();
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    kernel(release.trim(), &mut findings);
-    limits(&mut findings);
+    check_kernel_version(release.trim(), &mut findings);
+    check_io_uring_and_rlimits(&mut findings);
     if dirs.is_empty() {
         // No server keeps data here. A client needs neither a new kernel nor io_uring, so these
         // errors are only warnings.
         let errors = findings.0.iter_mut().filter(|finding| finding.level == Level::Error);
         errors.for_each(|finding| finding.level = Level::Warning);
     }
-    fuse(&mut findings);
-    mounts(&mut findings);
+    check_fuse(&mut findings);
+    check_mounts_respond(&mut findings);
     let mut devices = Vec::new();
     for dir in dirs {
         let existing = dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
         let device = existing.metadata().map(|m| m.dev()).ok();
         if !devices.contains(&device) {
             devices.push(device);
-            disk(existing, &mut findings);
+            check_disk(existing, &mut findings);
         }
     }
     findings
 }
 
-fn kernel(release: &str, findings: &mut Findings) {
+fn check_kernel_version(release: &str, findings: &mut Findings) {
     let mut numbers = release.split(['.', '-']).map(|n| n.parse::<u32>().unwrap_or(0));
     let (found, advice) = (format!("Linux {release}"), "use Linux 6.1 or newer for data nodes");
     match (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) {
@@ -61,7 +61,7 @@ fn kernel(release: &str, findings: &mut Findings) {
     }
 }
 
-fn limits(findings: &mut Findings) {
+fn check_io_uring_and_rlimits(findings: &mut Findings) {
     match ebb_ring::check_setup(&ebb_ring::Config::default()) {
         Ok(()) => findings.ok("io_uring", "a ring can be set up"),
         Err(e) => findings.error("io_uring", e, "allow it as above; a mount alone doesn't need it"),
@@ -70,7 +70,7 @@ fn limits(findings: &mut Findings) {
     let hard_limit = |resource| getrlimit(resource).map_or(0, |(_, hard)| hard);
     let (files, locked) =
         (hard_limit(Resource::RLIMIT_NOFILE), hard_limit(Resource::RLIMIT_MEMLOCK));
-    match files < FILES_WANTED {
+    match files < OPEN_FILES_LIMIT_MIN {
         true => findings.warning(
             "limits",
             format!("at most {files} open files: servers will refuse connections early"),
@@ -91,7 +91,7 @@ fn limits(findings: &mut Findings) {
     }
 }
 
-fn fuse(findings: &mut Findings) {
+fn check_fuse(findings: &mut Findings) {
     let has_helper = || {
         let path = std::env::var_os("PATH").unwrap_or_default();
         std::env::split_paths(&path).any(|dir| dir.join("fusermount3").exists())
@@ -121,10 +121,11 @@ fn with_timeout<T: Send + 'static>(
 }
 
 /// Reports the mounts whose process has died or doesn't answer. They may belong to any cluster.
-fn mounts(findings: &mut Findings) {
+fn check_mounts_respond(findings: &mut Findings) {
     for mount in ebb_fuse::mounts() {
         let (owned_path, name) = (mount.clone(), mount.display());
-        let read = with_timeout(MOUNT_TIMEOUT, move || ebb_fuse::MountStats::read(&owned_path));
+        let read =
+            with_timeout(MOUNT_STATS_TIMEOUT, move || ebb_fuse::MountStats::read(&owned_path));
         match read.map(|read| read.err().and_then(|e| e.raw_os_error())) {
             Some(Some(nix::libc::ENOTCONN | nix::libc::ECONNABORTED)) => findings.warning(
                 "mount",
@@ -141,7 +142,7 @@ fn mounts(findings: &mut Findings) {
     }
 }
 
-fn disk(dir: &Path, findings: &mut Findings) {
+fn check_disk(dir: &Path, findings: &mut Findings) {
     let name = dir.display();
     if let Ok(fs) = nix::sys::statvfs::statvfs(dir) {
         let (free, total) =
@@ -165,10 +166,10 @@ fn disk(dir: &Path, findings: &mut Findings) {
     }
     let owned_path = dir.to_owned();
     let advice = "each write waits for a sync: use an SSD, or find what keeps this disk busy";
-    match with_timeout(DISK_TIMEOUT, move || time_syncs(&owned_path)) {
+    match with_timeout(DISK_TEST_TIMEOUT, move || measure_median_fsync_time(&owned_path)) {
         Some(Ok(time)) => {
             let found = format!("{name}: a write and its sync take {time:.1?}");
-            match time > SYNC_SLOW {
+            match time > SLOW_FSYNC_THRESHOLD {
                 true => findings.warning("disk", format!("the disk is slow. {found}"), advice),
                 false => findings.ok("disk", found),
             }
@@ -179,7 +180,7 @@ fn disk(dir: &Path, findings: &mut Findings) {
             "use a directory that this user may write, on ext4 or XFS, with room",
         ),
         None => {
-            let found = format!("the disk is slow. {name}: no sync within {DISK_TIMEOUT:?}");
+            let found = format!("the disk is slow. {name}: no sync within {DISK_TEST_TIMEOUT:?}");
             findings.error("disk", found, advice);
         }
     }
@@ -187,13 +188,15 @@ fn disk(dir: &Path, findings: &mut Findings) {
 
 /// The median time to write a block and sync it. The test file is unlinked first, so nothing is
 /// left behind.
-fn time_syncs(dir: &Path) -> Result<Duration, ebb_ring::FileError> {
+fn measure_median_fsync_time(dir: &Path) -> Result<Duration, ebb_ring::FileError> {
     let path = dir.join(format!(".ebb-doctor-{}", std::process::id()));
     let file = DeviceFile::open(&path, OpenMode::CreateNew);
     let _ = std::fs::remove_file(&path);
     let (file, begun, mut times) = (file?, Instant::now(), Vec::new());
     let zeros = file.zero_filler();
-    while times.len() < 3 || times.len() < SYNCS_MAX && begun.elapsed() < SYNCS_TIME_MAX {
+    while times.len() < 3
+        || times.len() < TEST_FSYNCS_MAX && begun.elapsed() < FSYNC_TEST_DURATION_MAX
+    {
         let at = Instant::now();
         zeros.fill(0..ebb_ring::BLOCK as u64)?;
         file.sync_data()?;
@@ -205,12 +208,12 @@ fn time_syncs(dir: &Path) -> Result<Duration, ebb_ring::FileError> {
 
 /// Checks that the ports of the configured servers are free. Called only when the cluster's status
 /// is not available, since a running cluster occupies its ports.
-pub(super) fn check_ports(installation: &Installation, findings: &mut Findings) {
+pub(super) fn check_ports_are_free(installation: &Installation, findings: &mut Findings) {
     for address in installation.ports.iter().filter(|address| !address.ends_with(":0")) {
         match std::net::TcpListener::bind(address) {
             Ok(_) => findings.ok("ports", format!("{address} is free")),
             Err(e) if e.kind() == ErrorKind::AddrInUse => findings.add(
-                if installation.is_running { Level::Warning } else { Level::Error },
+                if installation.is_cluster_running { Level::Warning } else { Level::Error },
                 "ports",
                 format!("{address} is taken"),
                 "`ss -ltnp` shows by which program: stop it, unless it is this cluster's server",
@@ -232,7 +235,7 @@ mod tests {
     fn a_kernel_is_judged_by_its_numbers_and_not_by_their_text() {
         let mut findings = Findings::default();
         for release in ["5.4.0-1-aws", "5.19-rc1", "6.0.9", "6.1.0", "6.18.44", "10.0"] {
-            kernel(release, &mut findings);
+            check_kernel_version(release, &mut findings);
         }
         let levels = Vec::from_iter(findings.0.iter().map(|finding| finding.level));
         assert_eq!(levels[..3], [Level::Error, Level::Warning, Level::Warning]);

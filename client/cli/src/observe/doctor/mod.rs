@@ -21,11 +21,11 @@ use serde::Serialize;
 use std::path::{Path, PathBuf};
 
 /// The default paths of the servers' configuration files (docs/run/OPERATIONS.md).
-const DEFAULT_FILES: [&str; 2] = ["/etc/ebb/meta.toml", "/etc/ebb/data.toml"];
+const DEFAULT_CONFIG_FILES: [&str; 2] = ["/etc/ebb/meta.toml", "/etc/ebb/data.toml"];
 
 /// The command-line arguments of `ebb doctor`.
 #[derive(Args, Debug)]
-pub(crate) struct Doctor {
+pub(crate) struct DoctorArgs {
     /// Check this bucket, with the AWS_* environment; default: the cluster's
     #[arg(long, value_name = "s3://BUCKET[/PREFIX]")]
     bucket: Option<String>,
@@ -107,41 +107,44 @@ struct Installation {
     ports: Vec<String>,
     bucket: Option<BucketConfig>,
     /// The reason to show if `bucket` is `None`, and the bucket is therefore not checked.
-    why_no_bucket: &'static str,
+    bucket_skip_reason: &'static str,
     /// The paths of the configuration files that were found.
-    settings: Vec<PathBuf>,
+    config_files: Vec<PathBuf>,
     /// Files with the cluster's key.
     key_files: Vec<PathBuf>,
     /// The addresses of the metadata servers, from the servers' configuration files.
     meta: Vec<String>,
     /// Whether a cluster is expected to answer.
-    is_running: bool,
+    is_cluster_running: bool,
     /// The directory of a cluster that has stopped, and still has its metadata.
-    stopped: Option<PathBuf>,
+    stopped_cluster_dir: Option<PathBuf>,
 }
 
 impl Installation {
-    fn find(cli: &Target, args: &Doctor, findings: &mut Findings) -> Result<Self, CliError> {
-        let why_no_bucket = "none is known here; --bucket checks one";
-        let mut found =
-            Self { why_no_bucket, is_running: cli.cluster.is_some(), ..Self::default() };
+    fn find(cli: &Target, args: &DoctorArgs, findings: &mut Findings) -> Result<Self, CliError> {
+        let bucket_skip_reason = "none is known here; --bucket checks one";
+        let mut found = Self {
+            bucket_skip_reason,
+            is_cluster_running: cli.cluster.is_some(),
+            ..Self::default()
+        };
         found.key_files.extend(cli.key_file.clone());
         let layout = find::layout(cli)?;
         let is_local = cli.cluster.is_none() && args.config.is_empty() && layout.exists();
         let mut dirs = vec![layout.dir().to_owned()];
         let default_files =
-            DEFAULT_FILES.map(PathBuf::from).into_iter().filter(|file| file.exists());
+            DEFAULT_CONFIG_FILES.map(PathBuf::from).into_iter().filter(|file| file.exists());
         let default_files = default_files.filter(|_| !is_local && args.config.is_empty());
         for file in default_files.chain(args.config.iter().cloned()) {
-            if let Err(why) = found.add_server(&file) {
+            if let Err(why) = found.add_server_config_file(&file) {
                 let advice =
                     "give a server's file (docs/run/OPERATIONS.md) that this user may read";
                 findings.error("settings", format!("{}: {why}", file.display()), advice);
             }
-            found.settings.push(file);
+            found.config_files.push(file);
         }
         if is_local {
-            found.settings.push(layout.config());
+            found.config_files.push(layout.config());
             found.key_files.push(layout.key());
             match layout.load() {
                 Ok(config) => {
@@ -151,11 +154,13 @@ impl Installation {
                     dirs.extend([layout.nodes(), layout.s3()]);
                     let mut servers = config.voters().into_iter();
                     let name = ebb_controller::voters::process_name;
-                    found.is_running = process::running_pid(&layout, "controller").is_some()
+                    found.is_cluster_running = process::running_pid(&layout, "controller")
+                        .is_some()
                         || servers
                             .any(|voter| process::running_pid(&layout, &name(voter.id)).is_some());
-                    if !found.is_running {
-                        found.stopped = layout.has_metadata().then(|| layout.dir().to_owned());
+                    if !found.is_cluster_running {
+                        found.stopped_cluster_dir =
+                            layout.has_metadata().then(|| layout.dir().to_owned());
                         found.ports = config.meta_addresses();
                         let gateway = config.tuning.gateway_address(config.gateway_port);
                         let page = config.tuning.page_address(config.page_port);
@@ -167,9 +172,11 @@ impl Installation {
                             .extend(http_addresses.iter().flatten().map(ToString::to_string));
                         found.ports.push(format!("{}:{}", config.host, config.s3_port));
                     }
-                    match config.embedded_s3 && !found.is_running {
-                        true => found.why_no_bucket = "the embedded S3 server starts with `ebb up`",
-                        false => found.bucket = crate::cluster::launch::bucket(&config).ok(),
+                    match config.embedded_s3 && !found.is_cluster_running {
+                        true => {
+                            found.bucket_skip_reason = "the embedded S3 server starts with `ebb up`"
+                        }
+                        false => found.bucket = crate::cluster::launch::bucket_config(&config).ok(),
                     }
                 }
                 Err(e) => findings.error("settings", e, "correct the file (docs/run/CONFIG.md)"),
@@ -180,7 +187,7 @@ impl Installation {
                 Ok(_) => found.dirs.extend(dirs),
                 // The cluster directory can't be read, so it may belong to another user's cluster.
                 // Assume that this cluster runs: the check of the cluster then gives advice.
-                Err(_) => found.is_running = true,
+                Err(_) => found.is_cluster_running = true,
             }
         }
         if let Some(url) = &args.bucket {
@@ -194,7 +201,7 @@ impl Installation {
 
     /// Reads the configuration file of a metadata server, a data node or a gateway, and adds that
     /// server's directory, ports and key file to the things to check.
-    fn add_server(&mut self, file: &Path) -> Result<(), String> {
+    fn add_server_config_file(&mut self, file: &Path) -> Result<(), String> {
         let text = std::fs::read_to_string(file).map_err(|e| e.to_string())?;
         // Report only the TOML error's message. The full error quotes the faulty line, which may
         // contain a secret.
@@ -226,13 +233,13 @@ impl Installation {
             self.dirs.extend((!node.memory).then_some(node.dir));
             self.key_files.push(node.key_file);
         }
-        self.is_running = true;
+        self.is_cluster_running = true;
         Ok(())
     }
 }
 
 /// Runs the command `ebb doctor`. Exits with 1 if any check has found an error.
-pub(crate) async fn doctor(cli: &Target, args: &Doctor) -> Result<(), CliError> {
+pub(crate) async fn doctor(cli: &Target, args: &DoctorArgs) -> Result<(), CliError> {
     let mut findings = Findings::default();
     let installation = Installation::find(cli, args, &mut findings)?;
     let spinner = output::spinner("checking", cli.json);
@@ -252,7 +259,7 @@ pub(crate) async fn doctor(cli: &Target, args: &Doctor) -> Result<(), CliError> 
     }
     findings.0.extend(machine.await.map_err(|e| CliError::new(e.to_string()))?.0);
     if status.is_none() {
-        machine::check_ports(&installation, &mut findings);
+        machine::check_ports_are_free(&installation, &mut findings);
     }
     findings.0.extend(bucket_findings.0);
     let is_new = |new: &Finding| !findings.0.iter().any(|old| old.found == new.found);

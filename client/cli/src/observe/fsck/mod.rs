@@ -17,11 +17,11 @@ use std::path::PathBuf;
 
 /// Maximum number of damaged blocks that the text output lists for a device. The rest are only
 /// counted.
-const LISTED_MAX: usize = 20;
+const LISTED_BAD_BLOCKS_MAX: usize = 20;
 
 /// The command-line arguments of `ebb fsck`.
 #[derive(Args, Debug)]
-pub(crate) struct Fsck {
+pub(crate) struct FsckArgs {
     /// Device files (DIR/nodes/node-*/shard-*.ebb) or block devices of a stopped node
     #[arg(long, value_name = "FILE", num_args = 1.., conflicts_with = "repair")]
     pub device: Vec<PathBuf>,
@@ -31,7 +31,7 @@ pub(crate) struct Fsck {
 }
 
 /// Runs the command `ebb fsck`.
-pub(crate) async fn fsck(cli: &Target, args: &Fsck) -> Result<(), CliError> {
+pub(crate) async fn fsck(cli: &Target, args: &FsckArgs) -> Result<(), CliError> {
     match args.device.as_slice() {
         [] => namespace::fsck(cli, args.repair).await,
         devices => fsck_devices(cli, devices).await,
@@ -59,13 +59,13 @@ async fn fsck_devices(cli: &Target, devices: &[std::path::PathBuf]) -> Result<()
                 continue;
             }
         };
-        if !is_sound(&report) {
+        if !is_device_undamaged(&report) {
             broken.push(path.display().to_string());
         }
         if cli.json {
-            reports.push(as_json(path, &report));
+            reports.push(device_report_json(path, &report));
         } else {
-            print(path, &report)?;
+            print_device_report(path, &report)?;
         }
     }
     if cli.json {
@@ -83,11 +83,11 @@ async fn fsck_devices(cli: &Target, devices: &[std::path::PathBuf]) -> Result<()
     }
 }
 
-fn is_sound(r: &Report) -> bool {
+fn is_device_undamaged(r: &Report) -> bool {
     r.bad.is_empty() && r.used_blocks == r.reachable_blocks
 }
 
-fn as_json(path: &std::path::Path, r: &Report) -> serde_json::Value {
+fn device_report_json(path: &std::path::Path, r: &Report) -> serde_json::Value {
     let bad: Vec<_> = r
         .bad
         .iter()
@@ -117,7 +117,7 @@ fn as_json(path: &std::path::Path, r: &Report) -> serde_json::Value {
     })
 }
 
-fn print(path: &std::path::Path, r: &Report) -> Result<(), CliError> {
+fn print_device_report(path: &std::path::Path, r: &Report) -> Result<(), CliError> {
     let bytes = |blocks: u64| output::bytes(blocks * BLOCK as u64);
     output::line(&format!(
         "{}: node {} core {} of cluster {}; {}; superblock {} of 4 copies, checkpoint {}, {} journal batches \
@@ -141,7 +141,7 @@ fn print(path: &std::path::Path, r: &Report) -> Result<(), CliError> {
             "  space leaked: {used} in use, but only {reachable} belong to files"
         ))?;
     }
-    for b in r.bad.iter().take(LISTED_MAX) {
+    for b in r.bad.iter().take(LISTED_BAD_BLOCKS_MAX) {
         output::line(&format!(
             "  bad block at {}: inode {} chunk {} block {}, {}",
             b.offset,
@@ -151,10 +151,10 @@ fn print(path: &std::path::Path, r: &Report) -> Result<(), CliError> {
             if b.dirty { "DIRTY: not in S3" } else { "clean: S3 has it" }
         ))?;
     }
-    if r.bad.len() > LISTED_MAX {
-        output::line(&format!("  and {} more", r.bad.len() - LISTED_MAX))?;
+    if r.bad.len() > LISTED_BAD_BLOCKS_MAX {
+        output::line(&format!("  and {} more", r.bad.len() - LISTED_BAD_BLOCKS_MAX))?;
     }
-    if is_sound(r) {
+    if is_device_undamaged(r) {
         output::line("  sound")?;
     }
     Ok(())

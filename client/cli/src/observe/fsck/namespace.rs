@@ -1,7 +1,9 @@
 //! `ebb fsck` without `--device`: checks a running cluster's namespace, and compares the dirty data
 //! on the data nodes with the namespace.
 
-use crate::cluster::meta::{call, call_shard, shards};
+use crate::cluster::meta::{
+    admin_call_to_first_shard, admin_call_to_shard, fetch_shard_and_rename_counts,
+};
 use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
 use ebb_cli::{find, output};
@@ -16,20 +18,20 @@ use std::time::Duration;
 
 /// Timeout of one call to a metadata leader. The first call also waits until any other running
 /// namespace check has ended.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const LEADER_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of findings that the text output lists. The rest are only counted.
-const LISTED_MAX: usize = 20;
+const LISTED_FINDINGS_MAX: usize = 20;
 /// Maximum number of rounds of repairing and checking again. Several rounds are needed, because a
 /// repair can reveal further faults.
-const ROUNDS_MAX: usize = 20;
+const REPAIR_ROUNDS_MAX: usize = 20;
 /// Maximum number of scans for stray data: dirty data on a data node that the namespace doesn't
 /// list as dirty. Data that a node is about to drop anyway is gone by the last scan.
-const STRAY_SCANS: usize = 30;
-const STRAY_PAUSE: Duration = Duration::from_millis(500);
+const STRAY_DATA_SCANS_MAX: usize = 30;
+const STRAY_DATA_SCAN_PAUSE: Duration = Duration::from_millis(500);
 
 /// The result of checking the namespace once, summed over all metadata shards.
 #[derive(Default)]
-struct Outcome {
+struct NamespaceCheckResult {
     checked: Checked,
     findings: Vec<Finding>,
     /// The repairs for each metadata shard, in the order of the shards.
@@ -41,13 +43,13 @@ struct Outcome {
 /// Checks the namespace, and repairs it if `repair` is set. Fails if something is still wrong.
 pub(crate) async fn fsck(cli: &Target, repair: bool) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
-    let mut outcome = check(cli, &meta).await?;
-    let first_summary = summary(&outcome);
+    let mut outcome = check_all_shards(cli, &meta).await?;
+    let first_summary = count_findings_by_rule(&outcome);
     if !cli.json {
-        print(&outcome)?;
+        print_check_result(&outcome)?;
     }
     let mut repairs = 0;
-    for _ in 0..ROUNDS_MAX {
+    for _ in 0..REPAIR_ROUNDS_MAX {
         if !repair || outcome.repairs.iter().all(Vec::is_empty) {
             break;
         }
@@ -55,29 +57,29 @@ pub(crate) async fn fsck(cli: &Target, repair: bool) -> Result<(), CliError> {
             repairs += of_shard.len();
             for batch in of_shard.chunks(BATCH_MAX) {
                 let request = AdminCall::Repair(batch.to_vec());
-                call_shard(&meta, shard, request, TIMEOUT).await?;
+                admin_call_to_shard(&meta, shard, request, LEADER_CALL_TIMEOUT).await?;
             }
         }
-        outcome = check(cli, &meta).await?;
+        outcome = check_all_shards(cli, &meta).await?;
     }
-    let strays = strays(cli, &meta).await?;
+    let strays = find_stray_dirty_data(cli, &meta).await?;
     let remaining = outcome.findings.len() as u64 + outcome.unnamed;
     if cli.json {
         output::json(&json!({
             "checked": outcome.checked,
             "found": first_summary,
             "repairs": repairs,
-            "left": summary(&outcome),
-            "findings": outcome.findings.iter().map(as_json).collect::<Vec<_>>(),
+            "left": count_findings_by_rule(&outcome),
+            "findings": outcome.findings.iter().map(finding_json).collect::<Vec<_>>(),
             "not_named": outcome.unnamed,
             "nodes": strays,
         }))?;
     } else {
         if repairs > 0 {
             output::line(&format!("{repairs} repairs were made"))?;
-            print(&outcome)?;
+            print_check_result(&outcome)?;
         }
-        print_strays(&strays)?;
+        print_stray_dirty_data(&strays)?;
         if remaining == 0 && strays.strays.is_empty() {
             output::line("sound")?;
         }
@@ -104,24 +106,27 @@ pub(crate) async fn fsck(cli: &Target, repair: bool) -> Result<(), CliError> {
     }
 }
 
-async fn progress(
+async fn fetch_check_progress(
     meta: &MetaClient,
     shard: u8,
     check: Option<u64>,
 ) -> Result<CheckProgress, CliError> {
-    match call_shard(meta, shard, AdminCall::Check(check), TIMEOUT).await? {
+    match admin_call_to_shard(meta, shard, AdminCall::Check(check), LEADER_CALL_TIMEOUT).await? {
         AdminReply::Check(progress) => Ok(progress),
         other => Err(CliError::new(format!("unexpected reply {other:?}"))),
     }
 }
 
-async fn check(cli: &Target, meta: &MetaClient) -> Result<Outcome, CliError> {
+async fn check_all_shards(
+    cli: &Target,
+    meta: &MetaClient,
+) -> Result<NamespaceCheckResult, CliError> {
     let bar = output::counter("checking the namespace", cli.json);
-    let mut all = Outcome::default();
-    for shard in 0..shards(meta).await?.0 {
+    let mut all = NamespaceCheckResult::default();
+    for shard in 0..fetch_shard_and_rename_counts(meta).await?.0 {
         let (mut repairs, mut next) = (Vec::new(), None);
         loop {
-            let p = progress(meta, shard, next).await?;
+            let p = fetch_check_progress(meta, shard, next).await?;
             next = Some(p.check);
             bar.set_length(all.checked.records + p.records.max(p.checked.records));
             bar.set_position(all.checked.records + p.checked.records);
@@ -142,11 +147,13 @@ async fn check(cli: &Target, meta: &MetaClient) -> Result<Outcome, CliError> {
 /// Finds strays: dirty data on the nodes that the namespace doesn't list as dirty. Repeats the
 /// scan, and keeps only the strays that every scan has found, because a node may be about to drop
 /// the others.
-async fn strays(cli: &Target, meta: &MetaClient) -> Result<Strays, CliError> {
+async fn find_stray_dirty_data(cli: &Target, meta: &MetaClient) -> Result<Strays, CliError> {
     let spinner = output::spinner("comparing with the data nodes", cli.json);
     let mut last: Option<Strays> = None;
-    for _ in 0..STRAY_SCANS {
-        let AdminReply::Strays(mut now) = call(meta, AdminCall::Strays, TIMEOUT).await? else {
+    for _ in 0..STRAY_DATA_SCANS_MAX {
+        let AdminReply::Strays(mut now) =
+            admin_call_to_first_shard(meta, AdminCall::Strays, LEADER_CALL_TIMEOUT).await?
+        else {
             return Err(CliError::new("unexpected reply to the comparison with the data nodes"));
         };
         if let Some(before) = &last {
@@ -157,31 +164,31 @@ async fn strays(cli: &Target, meta: &MetaClient) -> Result<Strays, CliError> {
         if is_clean {
             break;
         }
-        tokio::time::sleep(STRAY_PAUSE).await;
+        tokio::time::sleep(STRAY_DATA_SCAN_PAUSE).await;
     }
     spinner.finish_and_clear();
     Ok(last.unwrap_or_default())
 }
 
 /// Counts the findings by the name of the consistency rule that they violate.
-fn summary(o: &Outcome) -> BTreeMap<String, u64> {
+fn count_findings_by_rule(o: &NamespaceCheckResult) -> BTreeMap<String, u64> {
     let mut rules = BTreeMap::new();
     for f in &o.findings {
-        *rules.entry(rule(f)).or_default() += 1;
+        *rules.entry(violated_rule_name(f)).or_default() += 1;
     }
     rules
 }
 
-fn rule(f: &Finding) -> String {
+fn violated_rule_name(f: &Finding) -> String {
     let name = serde_json::to_value(f.rule).ok().and_then(|v| v.as_str().map(str::to_owned));
     name.unwrap_or_default()
 }
 
-fn as_json(f: &Finding) -> serde_json::Value {
+fn finding_json(f: &Finding) -> serde_json::Value {
     json!({ "rule": f.rule, "what": f.what, "can_be_repaired": f.repair.is_some() })
 }
 
-fn print(o: &Outcome) -> Result<(), CliError> {
+fn print_check_result(o: &NamespaceCheckResult) -> Result<(), CliError> {
     let c = &o.checked;
     output::line(&format!(
         "{} records: {} inodes, {} names, {} of files, {} not in S3 yet",
@@ -191,23 +198,23 @@ fn print(o: &Outcome) -> Result<(), CliError> {
         output::bytes(c.bytes),
         c.dirty
     ))?;
-    for f in o.findings.iter().take(LISTED_MAX) {
+    for f in o.findings.iter().take(LISTED_FINDINGS_MAX) {
         let can = if f.repair.is_some() { "" } else { " (can't be repaired)" };
-        output::line(&format!("  {}: {}{can}", rule(f), f.what))?;
+        output::line(&format!("  {}: {}{can}", violated_rule_name(f), f.what))?;
     }
-    let more = o.findings.len().saturating_sub(LISTED_MAX) as u64 + o.unnamed;
+    let more = o.findings.len().saturating_sub(LISTED_FINDINGS_MAX) as u64 + o.unnamed;
     if more > 0 {
         output::line(&format!("  and {more} more"))?;
     }
     Ok(())
 }
 
-fn print_strays(s: &Strays) -> Result<(), CliError> {
+fn print_stray_dirty_data(s: &Strays) -> Result<(), CliError> {
     output::line(&format!("{} dirty files on the data nodes compared", s.compared))?;
     for why in &s.silent {
         output::line(&format!("  NOT COMPARED: {why}"))?;
     }
-    for stray in s.strays.iter().take(LISTED_MAX) {
+    for stray in s.strays.iter().take(LISTED_FINDINGS_MAX) {
         let Stray { core, pg, inode, known } = stray;
         let what =
             if *known { "which the namespace calls stored in S3" } else { "which was removed" };

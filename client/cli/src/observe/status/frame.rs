@@ -1,10 +1,10 @@
 //! Lays out a frame, which is one screen of `ebb status` or `ebb top`: the headline and all
 //! warnings, a summary, the data nodes and the charts. No I/O.
 
-use super::text::{Style, Text};
+use super::text::{Style, StyledText};
 use super::{details, tide};
 use crate::cluster::meta::Shards;
-use crate::observe::watch::{Cluster, Level, Overview, Safety, Traffic, count};
+use crate::observe::watch::{Cluster, DataSafety, Level, Overview, TrafficSummary, count};
 use ebb_cli::output::{age, bytes};
 use ebb_metaplane_protocol::ClusterStatus;
 
@@ -13,7 +13,7 @@ use ebb_metaplane_protocol::ClusterStatus;
 const NODE_TEXT_COLUMNS: usize = 72;
 
 /// The data for one screen of `ebb status` or `ebb top`.
-pub(super) struct Frame {
+pub(super) struct StatusFrame {
     pub(super) overview: Overview,
     /// The URL of the cluster's Prometheus metrics. Known only for the cluster on this machine.
     pub(super) metrics_url: Option<String>,
@@ -23,70 +23,73 @@ pub(super) struct Frame {
     pub(super) verbose: bool,
 }
 
-impl Frame {
-    pub(super) fn write(&self, text: &mut Text) {
+impl StatusFrame {
+    pub(super) fn write(&self, text: &mut StyledText) {
         let Some(cluster) = &self.overview.cluster else {
             let user = self.overview.user.as_deref().unwrap_or_default();
             let title = format!("The volumes and jobs of {user}. Only operators see the nodes.");
-            text.paragraph("", &title, Style::Bold);
-            return details::lists(text, &self.overview);
+            text.add_paragraph("", &title, Style::Bold);
+            return details::write_jobs_users_and_volumes(text, &self.overview);
         };
-        safety(text, &cluster.safety);
-        text.empty_line();
-        summary(text, &cluster.status);
-        traffic(text, &cluster.traffic);
+        write_safety_verdict(text, &cluster.safety);
+        text.add_empty_line();
+        write_cluster_summary(text, &cluster.status);
+        write_hit_rate_and_s3_cost(text, &cluster.traffic);
         if let Some(url) = &self.metrics_url {
-            text.row("metrics", url);
+            text.add_labelled_row("metrics", url);
         }
-        nodes(text, cluster, self.verbose);
-        tide::write(text, cluster);
+        write_node_usage_bars(text, cluster, self.verbose);
+        tide::write_history_charts(text, cluster);
         if self.verbose {
-            details::write(text, cluster, self.shards.as_ref());
-            details::lists(text, &self.overview);
+            details::write_verbose_sections(text, cluster, self.shards.as_ref());
+            details::write_jobs_users_and_volumes(text, &self.overview);
         }
     }
 }
 
 /// Writes the headline that answers "is my data safe?", and all warnings.
-fn safety(text: &mut Text, safety: &Safety) {
+fn write_safety_verdict(text: &mut StyledText, safety: &DataSafety) {
     let (mark, style) = match safety.level {
         Level::Safe => ("✓ ", Style::Green),
         Level::Flushing => ("↑ ", Style::Cyan),
         Level::Warning => ("! ", Style::Yellow),
         Level::Danger => ("✗ ", Style::Red),
     };
-    text.paragraph(mark, &safety.headline, style);
-    text.paragraph("  ", &safety.detail, Style::Plain);
-    text.paragraph("  ", &safety.disk_loss, Style::Plain);
+    text.add_paragraph(mark, &safety.headline, style);
+    text.add_paragraph("  ", &safety.detail, Style::Plain);
+    text.add_paragraph("  ", &safety.disk_loss, Style::Plain);
     for warning in &safety.warnings {
-        text.paragraph("  warning: ", warning, Style::Yellow);
+        text.add_paragraph("  warning: ", warning, Style::Yellow);
     }
     for error in &safety.s3_errors {
         let line = format!("{}, {} ago: {}", error.server, age(error.age_ms), error.error);
-        text.paragraph("  S3 error: ", &line, Style::Dim);
+        text.add_paragraph("  S3 error: ", &line, Style::Dim);
     }
     for note in &safety.notes {
-        text.paragraph("  note: ", note, Style::Dim);
+        text.add_paragraph("  note: ", note, Style::Dim);
     }
 }
 
-fn summary(text: &mut Text, status: &ClusterStatus) {
+fn write_cluster_summary(text: &mut StyledText, status: &ClusterStatus) {
     let access = if status.read_only { " (read-only)" } else { "" };
     let health = if status.s3_failing { "; S3 fails" } else { "" };
-    text.row("bucket", &format!("{}{access}{health}", status.bucket));
-    text.row("dirty", &dirty(status));
-    text.row("groups", &groups(status));
-    if let Some(copies) = copies(status) {
-        text.row("copies", &copies);
+    text.add_labelled_row("bucket", &format!("{}{access}{health}", status.bucket));
+    text.add_labelled_row("dirty", &describe_dirty_data(status));
+    text.add_labelled_row("groups", &describe_placement_groups(status));
+    if let Some(copies) = describe_replication(status) {
+        text.add_labelled_row("copies", &copies);
     }
     let jobs = &status.jobs;
     if jobs.jobs > 0 {
         let (capacity, peak) = (bytes(jobs.capacity_bytes), bytes(jobs.peak_bytes_per_s));
-        text.row("jobs", &format!("{}, with hints for {capacity} and {peak}/s", jobs.jobs));
+        text.add_labelled_row(
+            "jobs",
+            &format!("{}, with hints for {capacity} and {peak}/s", jobs.jobs),
+        );
     }
 }
 
-fn dirty(status: &ClusterStatus) -> String {
+fn describe_dirty_data(status: &ClusterStatus) -> String {
     let cores = status.nodes.iter().flat_map(|node| &node.cores);
     let on_nodes = bytes(cores.map(|core| core.dirty_bytes).sum());
     let oldest = match status.dirty_inodes {
@@ -97,7 +100,7 @@ fn dirty(status: &ClusterStatus) -> String {
     format!("{files} not in S3 yet{oldest}, {on_nodes} on the nodes, {keys} to update")
 }
 
-fn groups(status: &ClusterStatus) -> String {
+fn describe_placement_groups(status: &ClusterStatus) -> String {
     let placed = status.map.groups().filter(|(_, group)| !group.members.is_empty()).count();
     let mut line = format!("{placed} of {} have a node", status.map.groups().count());
     if status.misplaced() > 0 {
@@ -115,7 +118,7 @@ fn groups(status: &ClusterStatus) -> String {
 }
 
 /// Describes the state of replication in one line. Returns `None` if no data is replicated.
-fn copies(status: &ClusterStatus) -> Option<String> {
+fn describe_replication(status: &ClusterStatus) -> Option<String> {
     let ClusterStatus { map, replicas, min_in_sync, groups, .. } = status;
     let has_pools = map.groups().any(|(pg, _)| map.copies(pg).is_some() && !map.is_for_memory(pg));
     let pools = if has_pools { ", others by directory" } else { "" };
@@ -128,41 +131,42 @@ fn copies(status: &ClusterStatus) -> Option<String> {
     })
 }
 
-fn usd(amount: f64) -> String {
+fn format_usd(amount: f64) -> String {
     if amount < 1.0 { format!("${amount:.4}") } else { format!("${amount:.2}") }
 }
 
 /// Writes the cache hit rate and the cost of S3 requests, for the period that the metadata leader's
 /// history of samples covers.
-fn traffic(text: &mut Text, traffic: &Traffic) {
+fn write_hit_rate_and_s3_cost(text: &mut StyledText, traffic: &TrafficSummary) {
     let period = format!("in the last {}", age(traffic.span_ms));
     let rate = match traffic.hits + traffic.misses {
         0 => "no reads".into(),
         reads => format!("{} % of {}", traffic.hits * 100 / reads, count(reads, "read")),
     };
-    text.row("hit rate", &format!("{rate} {period}"));
+    text.add_labelled_row("hit rate", &format!("{rate} {period}"));
     let requests = count(traffic.s3.iter().map(|kind| kind.requests).sum(), "request");
-    let mut cost = format!("{} for {requests} {period}, at the prices of AWS", usd(traffic.usd));
+    let mut cost =
+        format!("{} for {requests} {period}, at the prices of AWS", format_usd(traffic.usd));
     if let Some(month) = traffic.usd_per_month {
-        cost += &format!("; {} a month at this pace", usd(month));
+        cost += &format!("; {} a month at this pace", format_usd(month));
     }
-    text.row("S3 cost", &cost);
+    text.add_labelled_row("S3 cost", &cost);
 }
 
 /// Writes a line for each data node, with a bar that shows the node's dirty, cached and free space.
-fn nodes(text: &mut Text, cluster: &Cluster, verbose: bool) {
+fn write_node_usage_bars(text: &mut StyledText, cluster: &Cluster, verbose: bool) {
     let wanted = cluster.desired_nodes;
     match &cluster.sizing {
-        None => text.heading("Nodes", &format!("{wanted} wanted (fixed)")),
+        None => text.add_heading("Nodes", &format!("{wanted} wanted (fixed)")),
         Some((sizing, reason)) => {
             let mode = if sizing.dry_run { "auto, dry run" } else { "auto" };
             let limits = match sizing.max {
                 0 => format!("{} or more", sizing.min),
                 max => format!("{} to {max}", sizing.min),
             };
-            text.heading("Nodes", &format!("{wanted} wanted ({mode}, {limits})"));
+            text.add_heading("Nodes", &format!("{wanted} wanted ({mode}, {limits})"));
             if !reason.is_empty() {
-                text.paragraph("  ", reason, Style::Dim);
+                text.add_paragraph("  ", reason, Style::Dim);
             }
         }
     }
@@ -184,7 +188,7 @@ fn nodes(text: &mut Text, cluster: &Cluster, verbose: bool) {
             (Style::Dim, format!(" of {}", bytes(node.capacity_bytes))),
         ]);
         if verbose {
-            details::node(text, &cluster.status, node.id);
+            details::write_node_details(text, &cluster.status, node.id);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The output of `ebb status --json`, which the cluster's web page also serves as `/api/status`.
 
-use crate::cluster::meta;
+use crate::cluster::meta_client_and_user;
 use crate::observe::watch::disk_loss;
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::CliError;
@@ -33,7 +33,8 @@ impl StatusJson {
     pub(crate) async fn fetch(meta: &MetaClient) -> Result<Self, CliError> {
         let status = status_within(meta, STATUS_TIMEOUT).await?;
         let voters = meta::voters(meta).await?;
-        let metadata_shards = meta::several_shards(meta, meta::CALL_TIMEOUT).await?;
+        let metadata_shards =
+            meta::fetch_shard_leaders_if_sharded(meta, meta::CALL_TIMEOUT).await?;
         let (misplaced, disk_loss) = (status.misplaced(), disk_loss(&status, &voters));
         Ok(Self { misplaced, status, voters, disk_loss, metadata_shards, metrics: None })
     }

@@ -1,12 +1,12 @@
 //! `ebb status` prints one frame (one screen of text) about the cluster, and `ebb top` redraws that
 //! frame each second.
 //!
-//! Both commands get an [`Overview`] from a [`Watcher`], as the web page does. `frame` turns the
-//! overview into lines: first the headline and all warnings, then a summary, the data nodes, and
-//! the history charts (`tide`). With `--verbose`, `details` adds its sections. These three modules
-//! write into a `text::Text`, which has styles and no escape sequences. `terminal` prints that
-//! text: in colours and wrapped on a terminal, and else as plain lines. `json` has the output of
-//! `ebb status --json`.
+//! Both commands get an [`Overview`] from a [`ClusterWatcher`], as the web page does. `frame` turns
+//! the overview into lines: first the headline and all warnings, then a summary, the data nodes,
+//! and the history charts (`tide`). With `--verbose`, `details` adds its sections. These three
+//! modules write into a `text::StyledText`, which has styles and no escape sequences. `terminal`
+//! prints that text: in colours and wrapped on a terminal, and else as plain lines. `json` has the
+//! output of `ebb status --json`.
 
 mod details;
 mod frame;
@@ -16,8 +16,8 @@ mod text;
 mod tide;
 
 use crate::cluster::local::{dead_controller_warning, local_layout};
-use crate::cluster::{meta, ports};
-use crate::observe::watch::{Overview, Watcher, embedded_bucket_note};
+use crate::cluster::{meta_client_and_user, ports};
+use crate::observe::watch::{ClusterWatcher, Overview, embedded_bucket_note};
 use clap::Args;
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::{CliError, DENIED};
@@ -25,17 +25,17 @@ use ebb_cli::target::Target;
 use ebb_cli::{find, output, signals};
 use ebb_controller::run::status_within;
 use ebb_rpc::MetaClient;
-use frame::Frame;
+use frame::StatusFrame;
 use json::StatusJson;
 use std::time::Duration;
-use text::{Style, Text};
+use text::{Style, StyledText};
 
 /// Pause between two polls of `ebb top`.
-const POLL: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The command-line arguments of `ebb status`.
 #[derive(Args, Debug)]
-pub(crate) struct Status {
+pub(crate) struct StatusArgs {
     /// Also show voters, details of nodes, S3 requests, sessions, jobs, users and volumes
     #[arg(short, long)]
     verbose: bool,
@@ -43,9 +43,9 @@ pub(crate) struct Status {
 
 /// The command-line arguments of `ebb top`.
 #[derive(Args, Debug)]
-pub(crate) struct Top {
+pub(crate) struct TopArgs {
     #[command(flatten)]
-    status: Status,
+    status: StatusArgs,
     /// Print one frame, and end; the default without a terminal
     #[arg(long)]
     once: bool,
@@ -53,7 +53,7 @@ pub(crate) struct Top {
 
 /// Runs the command `ebb status`. The metadata leader refuses the request if the user is not an
 /// admin.
-pub(crate) async fn status(cli: &Target, args: &Status) -> Result<(), CliError> {
+pub(crate) async fn status(cli: &Target, args: &StatusArgs) -> Result<(), CliError> {
     let meta = find::meta(cli)?;
     let with_cause = |error: CliError| match dead_controller_warning(cli) {
         Some(warning) => error.context(warning),
@@ -70,52 +70,53 @@ pub(crate) async fn status(cli: &Target, args: &Status) -> Result<(), CliError> 
         // Fetch the status first: only this call has a timeout that outlasts a leader election, and
         // the later calls then find a leader.
         let status = status_within(&meta, STATUS_TIMEOUT).await?;
-        let watcher = Watcher::new(meta.clone(), None).await?;
-        let overview = watcher.overview_with(async { Ok(status) }).await?;
-        Ok(frame_of(cli, &meta, overview, args.verbose).await)
+        let watcher = ClusterWatcher::new(meta.clone(), None).await?;
+        let overview = watcher.overview_with_status(async { Ok(status) }).await?;
+        Ok(frame_from_overview(cli, &meta, overview, args.verbose).await)
     };
-    print(&fetch.await.map_err(with_cause)?)
+    print_frame_once(&fetch.await.map_err(with_cause)?)
 }
 
 /// Runs the command `ebb top`. A user who is not an admin sees only their own jobs and volumes.
-pub(crate) async fn top(cli: &Target, args: &Top) -> Result<(), CliError> {
+pub(crate) async fn top(cli: &Target, args: &TopArgs) -> Result<(), CliError> {
     let user = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
     let meta = find::meta(cli)?;
     let fetch = async || {
-        let overview = Watcher::new(meta.clone(), user.as_deref()).await?.overview().await?;
-        Ok(frame_of(cli, &meta, overview, args.status.verbose).await)
+        let overview = ClusterWatcher::new(meta.clone(), user.as_deref()).await?.overview().await?;
+        Ok(frame_from_overview(cli, &meta, overview, args.status.verbose).await)
     };
-    let frame: Frame = fetch().await?;
+    let frame: StatusFrame = fetch().await?;
     if cli.json {
         return output::json(&frame.overview);
     }
     if args.once || terminal::size().is_none() {
-        return print(&frame);
+        return print_frame_once(&frame);
     }
     tokio::select! {
         () = signals::stop()? => Ok(()),
-        failed = redraw(frame, fetch) => failed,
+        failed = poll_and_redraw_forever(frame, fetch) => failed,
     }
 }
 
 /// Polls the cluster and redraws the screen, for ever. While the cluster doesn't answer, the last
 /// data stays on the screen. Returns only with an error: the token is no longer valid, or the
 /// terminal can't be written.
-async fn redraw(
-    mut frame: Frame,
-    fetch: impl AsyncFn() -> Result<Frame, CliError>,
+async fn poll_and_redraw_forever(
+    mut frame: StatusFrame,
+    fetch: impl AsyncFn() -> Result<StatusFrame, CliError>,
 ) -> Result<(), CliError> {
     let mut failure = None;
     loop {
         let size = terminal::size().unwrap_or_default();
-        let (mut text, mut footer) = (Text::wrapped(size.columns), Text::wrapped(size.columns));
+        let (mut text, mut footer) =
+            (StyledText::wrapped(size.columns), StyledText::wrapped(size.columns));
         frame.write(&mut text);
         if let Some(why) = &failure {
             let notice = format!("The cluster doesn't answer, so this is old. Trying again: {why}");
-            footer.paragraph("", &notice, Style::Red);
+            footer.add_paragraph("", &notice, Style::Red);
         }
         terminal::redraw(text, footer, size)?;
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(REFRESH_INTERVAL).await;
         match fetch().await {
             Ok(next) => (frame, failure) = (next, None),
             Err(error) if error.code() == DENIED => return Err(error),
@@ -124,9 +125,9 @@ async fn redraw(
     }
 }
 
-fn print(frame: &Frame) -> Result<(), CliError> {
-    let mut text =
-        terminal::size().map_or_else(Text::unwrapped, |size| Text::wrapped(size.columns));
+fn print_frame_once(frame: &StatusFrame) -> Result<(), CliError> {
+    let mut text = terminal::size()
+        .map_or_else(StyledText::unwrapped, |size| StyledText::wrapped(size.columns));
     frame.write(&mut text);
     terminal::print(&text)
 }
@@ -137,16 +138,23 @@ fn metrics_url(cli: &Target) -> Option<String> {
 
 /// Builds the data for one screen from `overview`, adding facts about the local cluster and, with
 /// `verbose`, about the metadata shards.
-async fn frame_of(cli: &Target, meta: &MetaClient, mut overview: Overview, verbose: bool) -> Frame {
+async fn frame_from_overview(
+    cli: &Target,
+    meta: &MetaClient,
+    mut overview: Overview,
+    verbose: bool,
+) -> StatusFrame {
     let mut shards = None;
     if let Some(cluster) = &mut overview.cluster {
-        cluster.safety.add_local_facts(local_layout(cli).as_ref());
+        cluster.safety.add_local_cluster_warnings(local_layout(cli).as_ref());
         if verbose && !cli.json {
-            match meta::several_shards(meta, STATUS_TIMEOUT).await {
+            match meta::fetch_shard_leaders_if_sharded(meta, STATUS_TIMEOUT).await {
                 Ok(found) => shards = found,
-                Err(e) => cluster.safety.warn([format!("metadata shards are not shown: {e}")]),
+                Err(e) => {
+                    cluster.safety.add_warnings([format!("metadata shards are not shown: {e}")])
+                }
             }
         }
     }
-    Frame { overview, metrics_url: metrics_url(cli), shards, verbose }
+    StatusFrame { overview, metrics_url: metrics_url(cli), shards, verbose }
 }

@@ -4,7 +4,7 @@
 //! `ebb top` reads no keys, and changes no mode of the terminal for longer than one write. So
 //! nothing has to be restored when `ebb top` ends or is suspended.
 
-use super::text::{Line, Style, Text, unstyled};
+use super::text::{Style, StyledLine, StyledText, line_without_styles};
 use ebb_cli::exit::CliError;
 use rustix::termios::tcgetwinsize;
 use std::io::{IsTerminal, Write, stdout};
@@ -14,10 +14,10 @@ const COLUMNS_MAX: usize = 250;
 
 const CURSOR_TO_TOP: &str = "\x1b[H";
 const CLEAR_LINE: &str = "\x1b[2K";
-const CLEAR_BELOW: &str = "\x1b[J";
+const ANSI_CLEAR_BELOW_CURSOR: &str = "\x1b[J";
 /// The escape sequence that makes the terminal cut off long lines instead of wrapping them.
-const WRAPPING_OFF: &str = "\x1b[?7l";
-const WRAPPING_ON: &str = "\x1b[?7h";
+const ANSI_LINE_WRAP_OFF: &str = "\x1b[?7l";
+const ANSI_LINE_WRAP_ON: &str = "\x1b[?7h";
 
 #[derive(Clone, Copy)]
 pub(super) struct Size {
@@ -45,7 +45,7 @@ pub(super) fn size() -> Option<Size> {
 }
 
 /// Renders a line with the ANSI escape sequences for its styles.
-fn styled(line: &Line) -> String {
+fn render_with_ansi_styles(line: &StyledLine) -> String {
     let has_colors = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let styled_part = |(style, part): &(Style, String)| {
         let code = match style {
@@ -63,23 +63,23 @@ fn styled(line: &Line) -> String {
     line.iter().map(styled_part).collect()
 }
 
-fn write(text: &str) -> Result<(), CliError> {
+fn write_to_stdout(text: &str) -> Result<(), CliError> {
     let mut out = stdout().lock();
     out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(|e| CliError::of_printing(&e))
 }
 
 /// Prints all lines once, below the earlier output.
-pub(super) fn print(text: &Text) -> Result<(), CliError> {
+pub(super) fn print(text: &StyledText) -> Result<(), CliError> {
     let is_terminal = size().is_some();
     let printed = |line| match is_terminal {
-        true => styled(line) + "\n",
-        false => unstyled(line).trim_end().to_owned() + "\n",
+        true => render_with_ansi_styles(line) + "\n",
+        false => line_without_styles(line).trim_end().to_owned() + "\n",
     };
-    write(&text.lines().iter().map(printed).collect::<String>())
+    write_to_stdout(&text.lines().iter().map(printed).collect::<String>())
 }
 
 /// Replaces the screen by the first lines of `text` that fit, and by `footer` below them.
-pub(super) fn redraw(text: Text, mut footer: Text, size: Size) -> Result<(), CliError> {
+pub(super) fn redraw(text: StyledText, mut footer: StyledText, size: Size) -> Result<(), CliError> {
     // Keep the last row free for the cursor, so that the screen never scrolls. One more row is
     // reserved for the "Ctrl-C ends" hint.
     let rows = size.rows.saturating_sub(1);
@@ -90,6 +90,9 @@ pub(super) fn redraw(text: Text, mut footer: Text, size: Size) -> Result<(), Cli
     };
     footer.line([(Style::Dim, hint)]);
     let lines = text.lines()[..shown].iter().chain(footer.lines()).take(rows);
-    let screen: String = lines.map(|line| format!("{CLEAR_LINE}{}\n", styled(line))).collect();
-    write(&format!("{CURSOR_TO_TOP}{WRAPPING_OFF}{screen}{WRAPPING_ON}{CLEAR_BELOW}"))
+    let screen: String =
+        lines.map(|line| format!("{CLEAR_LINE}{}\n", render_with_ansi_styles(line))).collect();
+    write_to_stdout(&format!(
+        "{CURSOR_TO_TOP}{ANSI_LINE_WRAP_OFF}{screen}{ANSI_LINE_WRAP_ON}{ANSI_CLEAR_BELOW_CURSOR}"
+    ))
 }

@@ -2,11 +2,11 @@
 //! no escape sequences.
 
 /// The width in columns of separator lines and charts, if the output is not for a terminal.
-const UNWRAPPED_COLUMNS: usize = 100;
+const NON_TERMINAL_WIDTH_COLUMNS: usize = 100;
 /// Minimum number of columns for the text of a wrapped line, not counting its prefix, however
 /// narrow the terminal is.
 const WRAP_COLUMNS_MIN: usize = 10;
-/// Columns of the label of a [`Text::row`].
+/// Columns of the label of a [`StyledText::add_labelled_row`].
 const LABEL_COLUMNS: usize = 9;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,15 +22,15 @@ pub(super) enum Style {
 }
 
 /// The parts of one line, each with its style.
-pub(super) type Line = Vec<(Style, String)>;
+pub(super) type StyledLine = Vec<(Style, String)>;
 
-pub(super) struct Text {
-    lines: Vec<Line>,
+pub(super) struct StyledText {
+    lines: Vec<StyledLine>,
     /// The terminal's width. `None`: each paragraph stays on one line, so that grep finds it.
     wrap_columns: Option<usize>,
 }
 
-impl Text {
+impl StyledText {
     pub(super) fn wrapped(columns: usize) -> Self {
         Self { lines: Vec::new(), wrap_columns: Some(columns) }
     }
@@ -41,10 +41,10 @@ impl Text {
 
     /// Returns the width in columns that separator lines, bars and charts should fill.
     pub(super) fn columns(&self) -> usize {
-        self.wrap_columns.unwrap_or(UNWRAPPED_COLUMNS)
+        self.wrap_columns.unwrap_or(NON_TERMINAL_WIDTH_COLUMNS)
     }
 
-    pub(super) fn lines(&self) -> &[Line] {
+    pub(super) fn lines(&self) -> &[StyledLine] {
         &self.lines
     }
 
@@ -56,15 +56,17 @@ impl Text {
         self.lines.push(parts.into_iter().map(harmless).collect());
     }
 
-    pub(super) fn empty_line(&mut self) {
+    pub(super) fn add_empty_line(&mut self) {
         self.line([]);
     }
 
     /// Adds `prefix` and `paragraph`. Further lines are indented by the width of the prefix.
-    pub(super) fn paragraph(&mut self, prefix: &str, paragraph: &str, style: Style) {
+    pub(super) fn add_paragraph(&mut self, prefix: &str, paragraph: &str, style: Style) {
         let indent = prefix.chars().count();
         let rows = match self.wrap_columns {
-            Some(columns) => wrap(paragraph, columns.saturating_sub(indent).max(WRAP_COLUMNS_MIN)),
+            Some(columns) => {
+                wrap_at_words(paragraph, columns.saturating_sub(indent).max(WRAP_COLUMNS_MIN))
+            }
             None => vec![paragraph.to_owned()],
         };
         for (at, row) in rows.iter().enumerate() {
@@ -74,22 +76,22 @@ impl Text {
     }
 
     /// Adds a value behind its label. The values of all rows begin in the same column.
-    pub(super) fn row(&mut self, label: &str, value: &str) {
-        self.paragraph(&format!("{label:LABEL_COLUMNS$}"), value, Style::Plain);
+    pub(super) fn add_labelled_row(&mut self, label: &str, value: &str) {
+        self.add_paragraph(&format!("{label:LABEL_COLUMNS$}"), value, Style::Plain);
     }
 
     /// Begins a section: adds an empty line, and then `title` and `note` followed by a horizontal
     /// line.
-    pub(super) fn heading(&mut self, title: &str, note: &str) {
+    pub(super) fn add_heading(&mut self, title: &str, note: &str) {
         let note = if note.is_empty() { " ".to_owned() } else { format!(" {note} ") };
         let rule = "─".repeat(self.columns().saturating_sub(title.len() + note.chars().count()));
-        self.empty_line();
+        self.add_empty_line();
         self.line([(Style::Bold, title.to_owned()), (Style::Dim, note + &rule)]);
     }
 }
 
 /// Breaks a paragraph between words. Only a word that is longer than a line is split.
-fn wrap(paragraph: &str, columns: usize) -> Vec<String> {
+fn wrap_at_words(paragraph: &str, columns: usize) -> Vec<String> {
     let mut rows = vec![String::new()];
     for word in paragraph.split_whitespace() {
         for piece in word.chars().collect::<Vec<_>>().chunks(columns) {
@@ -106,7 +108,7 @@ fn wrap(paragraph: &str, columns: usize) -> Vec<String> {
 }
 
 /// Returns the text of a line without its styles.
-pub(super) fn unstyled(line: &Line) -> String {
+pub(super) fn line_without_styles(line: &StyledLine) -> String {
     line.iter().map(|(_, part)| part.as_str()).collect()
 }
 
@@ -114,22 +116,22 @@ pub(super) fn unstyled(line: &Line) -> String {
 mod tests {
     use super::*;
 
-    fn with_warning(mut text: Text, warning: &str) -> Vec<String> {
-        text.paragraph("note: ", warning, Style::Yellow);
-        text.lines().iter().map(unstyled).collect()
+    fn with_warning(mut text: StyledText, warning: &str) -> Vec<String> {
+        text.add_paragraph("note: ", warning, Style::Yellow);
+        text.lines().iter().map(line_without_styles).collect()
     }
 
     #[test]
     fn a_paragraph_is_wrapped_only_for_a_terminal() {
-        let lines = with_warning(Text::wrapped(16), "S3 refuses /a/very/long/name");
+        let lines = with_warning(StyledText::wrapped(16), "S3 refuses /a/very/long/name");
         assert_eq!(lines, ["note: S3 refuses", "      /a/very/lo", "      ng/name"]);
         let long = "word ".repeat(50);
-        assert_eq!(with_warning(Text::unwrapped(), &long), [format!("note: {long}")]);
+        assert_eq!(with_warning(StyledText::unwrapped(), &long), [format!("note: {long}")]);
     }
 
     #[test]
     fn a_name_sends_no_command_to_the_terminal() {
-        for text in [Text::wrapped(80), Text::unwrapped()] {
+        for text in [StyledText::wrapped(80), StyledText::unwrapped()] {
             assert_eq!(with_warning(text, "a\x1b]0;title\x07b"), ["note: a?]0;title?b"]);
         }
     }

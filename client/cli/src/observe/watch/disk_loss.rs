@@ -15,15 +15,15 @@ use std::collections::BTreeSet;
 /// Returns a sentence or two that say which data would be lost if one server's disk failed now.
 pub(crate) fn disk_loss(status: &ClusterStatus, voters: &[VoterStatus]) -> String {
     let has_one_voter = voters.iter().filter(|v| v.role != VoterRole::Learner).count() < 2;
-    let unstored = unstored(status);
+    let unstored = describe_data_not_in_s3(status);
     let metadata_cost = unstored.as_ref().filter(|_| has_one_voter);
     let metadata_cost = metadata_cost.map(|what| format!("{what} (the metadata server's disk)"));
-    let node_cost = node_with_most_single_copies(status)
+    let node_cost = node_with_most_unreplicated_bytes(status)
         .map(|(bytes, node)| format!("up to {} (the disk of node {node})", output::bytes(bytes)));
     let costs = Vec::from_iter(metadata_cost.into_iter().chain(node_cost));
     let cost = if costs.is_empty() { "nothing".into() } else { costs.join(", or ") };
     let sentence = format!("The loss of one server's disk would now cost {cost}.");
-    match unstored.filter(|_| !has_one_voter && is_on_one_host(status, voters)) {
+    match unstored.filter(|_| !has_one_voter && are_all_servers_on_one_host(status, voters)) {
         Some(what) => format!(
             "{sentence} But all servers are on one machine: a disk that they share would cost {what}."
         ),
@@ -45,7 +45,7 @@ pub(crate) fn embedded_bucket_note(layout: Option<&Layout>) -> String {
 
 /// Describes the data that is not in S3, such as "3 changes and the files of 1 job". Returns `None`
 /// if S3 has everything.
-fn unstored(status: &ClusterStatus) -> Option<String> {
+fn describe_data_not_in_s3(status: &ClusterStatus) -> Option<String> {
     let changes = status.dirty_inodes.max(status.pending_keys);
     let changes = (changes > 0).then(|| count(changes, "change"));
     let jobs = status.jobs.jobs;
@@ -55,7 +55,7 @@ fn unstored(status: &ClusterStatus) -> Option<String> {
 
 /// Among the data nodes that are the only in-sync member of some placement group, finds the node
 /// with the most dirty bytes. Returns these bytes and the node.
-fn node_with_most_single_copies(status: &ClusterStatus) -> Option<(u64, NodeId)> {
+fn node_with_most_unreplicated_bytes(status: &ClusterStatus) -> Option<(u64, NodeId)> {
     let single = status.map.groups().filter(|(_, group)| group.members.len() == 1);
     let single = BTreeSet::from_iter(single.map(|(_, group)| group.members[0].node));
     let nodes = status.nodes.iter().filter(|n| single.contains(&n.node));
@@ -63,7 +63,7 @@ fn node_with_most_single_copies(status: &ClusterStatus) -> Option<(u64, NodeId)>
     dirty.filter(|(bytes, _)| *bytes > 0).max()
 }
 
-fn is_on_one_host(status: &ClusterStatus, voters: &[VoterStatus]) -> bool {
+fn are_all_servers_on_one_host(status: &ClusterStatus, voters: &[VoterStatus]) -> bool {
     let voter_hosts = voters.iter().filter_map(|v| Some(v.address.rsplit_once(':')?.0));
     let node_hosts = status.map.nodes.iter().map(|node| node.host.as_str());
     BTreeSet::from_iter(voter_hosts.chain(node_hosts)).len() == 1

@@ -1,9 +1,9 @@
 //! The back end of the web page's file browser: lists a directory page by page, says whether each
 //! file is dirty, cached or only in S3, and runs flush, warm and evict.
 
-use super::{TIMEOUT, Watcher, count, query};
+use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, count, query};
 use crate::files::commands::file_json;
-use crate::files::flush::{call_for_subtrees, flush_subtrees};
+use crate::files::flush::{admin_call_for_subtrees, flush_subtrees};
 use ebb_cli::admin::unexpected;
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
@@ -17,14 +17,14 @@ use serde_json::Value;
 use std::time::Duration;
 
 /// Maximum number of directory entries that the file browser gets in one page.
-pub(crate) const PAGE_FILES: usize = 50;
+pub(crate) const ENTRIES_PER_PAGE_MAX: usize = 50;
 /// How many files are queried for their state at the same time.
-const CONCURRENT_QUERIES: usize = 25;
+const CONCURRENT_FILE_QUERIES_MAX: usize = 25;
 /// Timeout of a call that may list the bucket.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a web request waits for a flush, warm or evict. After that, the operation goes on in
 /// the background.
-const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
+const SUBTREE_ACTION_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// An operation that the web page can run on a directory tree.
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +50,7 @@ impl File {
     }
 
     /// Where the file's data is: as a word for scripts, and as text for people.
-    fn state(&self) -> (&'static str, String) {
+    fn storage_state(&self) -> (&'static str, String) {
         let Some(attr) = &self.attr else { return ("none", String::new()) };
         match self.cached_bytes {
             _ if self.is_directory() => ("none", String::new()),
@@ -73,7 +73,8 @@ impl File {
         let Some(attr) = &self.attr else {
             return serde_json::json!({ "name": self.name, "kind": "directory", "state": "none" });
         };
-        let (mut row, (state, text)) = (file_json(self.name.as_bytes(), attr), self.state());
+        let (mut row, (state, text)) =
+            (file_json(self.name.as_bytes(), attr), self.storage_state());
         // Also send the inode id as a string, because a JavaScript number can't hold all 64 bits.
         row["id_text"] = attr.inode.0.to_string().into();
         row["cached_bytes"] = self.cached_bytes.into();
@@ -90,7 +91,7 @@ fn split_path(path: &str) -> Result<(Vec<Vec<u8>>, String), CliError> {
     Ok((names, text))
 }
 
-impl Watcher {
+impl ClusterWatcher {
     /// Returns the token's rights if `path` is a directory above the token's volumes. The user may
     /// not read such a directory, so its entries are derived from the rights.
     fn rights_if_above_volumes(&self, path: &str) -> Option<&Rights> {
@@ -110,8 +111,8 @@ impl Watcher {
 
     /// Fetches a file's attributes and its number of cached bytes. Returns `None` if the file was
     /// removed.
-    async fn file(&self, name: String, id: InodeId) -> Result<Option<File>, CliError> {
-        match query(&self.meta, Query::Held(id), TIMEOUT).await? {
+    async fn fetch_file_state(&self, name: String, id: InodeId) -> Result<Option<File>, CliError> {
+        match query(&self.meta, Query::Held(id), LEADER_CALL_TIMEOUT).await? {
             Ok(QueryReply::Held(attr, cached_bytes)) => {
                 Ok(Some(File { name, attr: Some(attr), cached_bytes }))
             }
@@ -127,24 +128,25 @@ impl Watcher {
         &self,
         files: Vec<(String, InodeId)>,
     ) -> Result<Vec<Option<File>>, CliError> {
-        let queries: Vec<_> = files.into_iter().map(|(name, id)| self.file(name, id)).collect();
-        stream::iter(queries).buffered(CONCURRENT_QUERIES).try_collect().await
+        let queries: Vec<_> =
+            files.into_iter().map(|(name, id)| self.fetch_file_state(name, id)).collect();
+        stream::iter(queries).buffered(CONCURRENT_FILE_QUERIES_MAX).try_collect().await
     }
 
     /// One page of a directory: the names that sort after `after`. Only the last page has fewer
-    /// than [`PAGE_FILES`].
+    /// than [`ENTRIES_PER_PAGE_MAX`].
     pub(crate) async fn list(&self, path: &str, after: &str) -> Result<Vec<File>, CliError> {
         let (_, text) = split_path(path)?;
         if let Some(rights) = self.rights_if_above_volumes(&text) {
             let names = rights.names_in(&text).into_iter().filter(|name| *name > after);
             let synthetic_dir =
                 |name: &str| File { name: name.into(), attr: None, cached_bytes: None };
-            return Ok(names.take(PAGE_FILES).map(synthetic_dir).collect());
+            return Ok(names.take(ENTRIES_PER_PAGE_MAX).map(synthetic_dir).collect());
         }
         let (inode, mut after) = (self.resolve(path).await?, after.as_bytes().to_vec());
         let mut found = Vec::new();
-        while found.len() < PAGE_FILES {
-            let limit = (PAGE_FILES - found.len()) as u32;
+        while found.len() < ENTRIES_PER_PAGE_MAX {
+            let limit = (ENTRIES_PER_PAGE_MAX - found.len()) as u32;
             let page = Query::ReadNames { inode, after: after.clone(), limit };
             let (entries, end) = match query(&self.meta, page, LIST_TIMEOUT).await? {
                 Ok(QueryReply::Page { entries, end }) => (entries, end),
@@ -165,7 +167,7 @@ impl Watcher {
 
     /// Resolves `path` to its inode. For a directory above the token's volumes, returns the inodes
     /// of the token's volumes below that directory instead.
-    async fn subtrees(&self, path: &str) -> Result<Vec<InodeId>, CliError> {
+    async fn resolve_subtree_roots(&self, path: &str) -> Result<Vec<InodeId>, CliError> {
         let (_, text) = split_path(path)?;
         let Some(rights) = self.rights_if_above_volumes(&text) else {
             return Ok(vec![self.resolve(path).await?]);
@@ -179,8 +181,12 @@ impl Watcher {
 
     /// Does the same as `ebb flush --wait`, `ebb warm` or `ebb evict`. Returns a sentence about the
     /// outcome.
-    pub(crate) async fn act(&self, action: Action, path: &str) -> Result<String, CliError> {
-        let (subtrees, meta) = (self.subtrees(path).await?, self.meta.clone());
+    pub(crate) async fn run_subtree_action(
+        &self,
+        action: Action,
+        path: &str,
+    ) -> Result<String, CliError> {
+        let (subtrees, meta) = (self.resolve_subtree_roots(path).await?, self.meta.clone());
         let path = format!("/{}", split_path(path)?.1);
         let in_background = format!("{action:?} of {path} goes on in the background.");
         // Run the operation as a separate task, so that it continues with the remaining subtrees
@@ -190,11 +196,13 @@ impl Watcher {
             let _permit = permit;
             match action {
                 Action::Warm => {
-                    call_for_subtrees(&meta, &subtrees, |inode| AdminCall::Warm { inode }).await?;
+                    admin_call_for_subtrees(&meta, &subtrees, |inode| AdminCall::Warm { inode })
+                        .await?;
                     Ok(format!("The nodes fetch {path} from S3 now."))
                 }
                 Action::Evict => {
-                    call_for_subtrees(&meta, &subtrees, |inode| AdminCall::Evict { inode }).await?;
+                    admin_call_for_subtrees(&meta, &subtrees, |inode| AdminCall::Evict { inode })
+                        .await?;
                     Ok(format!("Evicted {path} from the cache. Dirty data stays."))
                 }
                 Action::Flush => {
@@ -210,7 +218,7 @@ impl Watcher {
                 }
             }
         });
-        match tokio::time::timeout(ACTION_TIMEOUT, work).await {
+        match tokio::time::timeout(SUBTREE_ACTION_WAIT_MAX, work).await {
             Ok(done) => done.map_err(|e| CliError::new(e.to_string()))?,
             Err(_) => Ok(in_background),
         }

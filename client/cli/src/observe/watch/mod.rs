@@ -1,14 +1,14 @@
 //! The facts and actions of the web page, `ebb status` and `ebb top`, which only draw them.
 //!
-//! The path of an overview: [`Watcher::new`] asks the leader for the rights of the caller's token.
-//! [`Watcher::overview`] (`overview.rs`) fetches the status, the history, and the lists of jobs,
-//! users and volumes. `safety.rs` derives the headline and the warnings from the status, and
-//! `disk_loss.rs` the cost of a lost disk. `files.rs` has the page's file browser, with flush, warm
-//! and evict.
+//! The path of an overview: [`ClusterWatcher::new`] asks the leader for the rights of the caller's
+//! token. [`ClusterWatcher::overview`] (`overview.rs`) fetches the status, the history, and the
+//! lists of jobs, users and volumes. `safety.rs` derives the headline and the warnings from the
+//! status, and `disk_loss.rs` the cost of a lost disk. `files.rs` has the page's file browser, with
+//! flush, warm and evict.
 //!
 //! Each call goes to the leader with the caller's own credential, so the leader's checks decide
-//! (R116). No call needs a session. [`Watcher::overview`] and [`Watcher::files`] start no node and
-//! send nothing to S3, so they may be repeated for ever.
+//! (R116). No call needs a session. [`ClusterWatcher::overview`] and [`ClusterWatcher::files`]
+//! start no node and send nothing to S3, so they may be repeated for ever.
 
 mod disk_loss;
 mod files;
@@ -16,12 +16,14 @@ mod overview;
 mod safety;
 
 pub(crate) use disk_loss::{disk_loss, embedded_bucket_note};
-pub(crate) use files::{Action, File, PAGE_FILES};
-pub(crate) use overview::{Cluster, Overview, Point, Rows, Traffic, node_state};
-pub(crate) use safety::{Level, Safety};
+pub(crate) use files::{Action, ENTRIES_PER_PAGE_MAX, File};
+pub(crate) use overview::{
+    ChartPoint, Cluster, Overview, TrafficSummary, TruncatedList, node_state,
+};
+pub(crate) use safety::{DataSafety, Level};
 
 use crate::cluster::local::check_capacity_if_local;
-use crate::cluster::scale::call_to_scale;
+use crate::cluster::scale::admin_call_for_node_count;
 use ebb_cli::admin::{STATUS_TIMEOUT, admin_within, unexpected};
 use ebb_cli::exit::CliError;
 use ebb_controller::Layout;
@@ -36,11 +38,11 @@ use std::time::Duration;
 
 /// Timeout of a call that the metadata leader can answer by itself. After this time, the web page
 /// reports that the cluster doesn't answer.
-const TIMEOUT: Duration = Duration::from_secs(4);
-const PAUSE: Duration = Duration::from_millis(50);
+const LEADER_CALL_TIMEOUT: Duration = Duration::from_secs(4);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// A client of the leader that has the credential of the person who watches the cluster.
-pub(crate) struct Watcher {
+pub(crate) struct ClusterWatcher {
     pub(crate) meta: MetaClient,
     /// The user's name and the token's rights. `None`: the caller uses the cluster key, not a
     /// token.
@@ -60,9 +62,9 @@ async fn query(
     let request = Request::Query { session: SessionId(0), query };
     let deadline = Instant::now() + timeout;
     loop {
-        match meta.call(&request, deadline.left().max(PAUSE)).await? {
+        match meta.call(&request, deadline.left().max(RETRY_PAUSE)).await? {
             Response::Query(Err(FsError::Again { .. })) if Instant::now() < deadline => {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
             Response::Query(reply) => return Ok(reply),
             other => return Err(unexpected(&other)),
@@ -70,13 +72,13 @@ async fn query(
     }
 }
 
-impl Watcher {
+impl ClusterWatcher {
     /// Creates a watcher, and fetches the rights of the caller's token. `user` is the name in the
     /// token with which `meta` connects, or `None` for the cluster key. Fails if the token has
     /// expired or was revoked.
     pub(crate) async fn new(meta: MetaClient, user: Option<&str>) -> Result<Self, CliError> {
         let Some(user) = user else { return Ok(Self { meta, token: None, permit: None }) };
-        match query(&meta, Query::Rights(None), TIMEOUT).await?? {
+        match query(&meta, Query::Rights(None), LEADER_CALL_TIMEOUT).await?? {
             QueryReply::Rights(rights) => {
                 Ok(Self { meta, token: Some((user.into(), rights)), permit: None })
             }
@@ -95,14 +97,20 @@ impl Watcher {
     /// Fetches the cluster map, which every user may see. Returns `None` if the cluster has no map
     /// yet.
     pub(crate) async fn map(&self) -> Result<Option<ClusterMap>, CliError> {
-        match query(&self.meta, Query::Map { have: MapVersion(0), wake: false }, TIMEOUT).await?? {
+        match query(
+            &self.meta,
+            Query::Map { have: MapVersion(0), wake: false },
+            LEADER_CALL_TIMEOUT,
+        )
+        .await??
+        {
             QueryReply::Map(map) => Ok(map),
             other => Err(unexpected(&other)),
         }
     }
 
     async fn admin(&self, call: AdminCall) -> Result<AdminReply, CliError> {
-        admin_within(&self.meta, call, TIMEOUT).await
+        admin_within(&self.meta, call, LEADER_CALL_TIMEOUT).await
     }
 
     async fn status(&self) -> Result<ClusterStatus, CliError> {
@@ -125,7 +133,8 @@ impl Watcher {
         nodes.map_or(Ok(()), |nodes| check_capacity_if_local(local, nodes))?;
         let limits = status.sizing.as_ref().map(|(limits, _)| *limits).unwrap_or_default();
         let automatic = ebb_metaplane_protocol::admin::Sizing { dry_run: false, ..limits };
-        let call = nodes.map_or(AdminCall::Size(automatic), |nodes| call_to_scale(&status, nodes));
+        let call = nodes
+            .map_or(AdminCall::Size(automatic), |nodes| admin_call_for_node_count(&status, nodes));
         self.admin(call).await?;
         Ok(match nodes {
             None => "The load decides the number of nodes from now on.".into(),

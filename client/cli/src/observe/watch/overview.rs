@@ -1,8 +1,8 @@
 //! Collects the overview: everything that the web page, `ebb status` and `ebb top` show, apart from
 //! the file browser. The overview is also the output of `ebb top --json`.
 
-use super::safety::Safety;
-use super::{TIMEOUT, Watcher, query};
+use super::safety::DataSafety;
+use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, query};
 use crate::users::user::user_json;
 use crate::users::volume::volume_json;
 use ebb_cli::admin::unexpected;
@@ -21,14 +21,14 @@ use std::collections::HashMap;
 
 /// Maximum number of rows in each of the overview's lists of jobs, users and volumes. Commands such
 /// as `ebb job list` show all rows.
-const ROWS_MAX: usize = 50;
+const LIST_ROWS_MAX: usize = 50;
 /// The monthly cost is estimated only from a history of at least this length.
 const FORECAST_HISTORY_MS_MIN: u64 = 300_000;
 const MONTH_MS: f64 = 30.0 * 86_400_000.0;
 
 /// Returns the price in US dollars of a million S3 requests of this kind, for AWS S3 Standard in
 /// us-east-1.
-fn price(kind: &str) -> f64 {
+fn usd_per_million_s3_requests(kind: &str) -> f64 {
     match kind {
         "get" | "head" => 0.4,
         "delete" => 0.0,
@@ -39,7 +39,7 @@ fn price(kind: &str) -> f64 {
 /// One point of the history charts: the cluster's state at one sample, and the rates since the
 /// previous sample.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct Point {
+pub(crate) struct ChartPoint {
     pub(crate) at_ms: u64,
     pub(crate) nodes: u32,
     pub(crate) dirty_bytes: u64,
@@ -49,7 +49,7 @@ pub(crate) struct Point {
     pub(crate) s3_failing: bool,
 }
 
-impl Point {
+impl ChartPoint {
     fn between(before: &Sample, sample: &Sample) -> Self {
         let growth = sample.totals.zip(before.totals, u64::saturating_sub);
         let ms = sample.at_ms.saturating_sub(before.at_ms).max(1);
@@ -67,7 +67,7 @@ impl Point {
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Node {
+pub(crate) struct DataNodeOverview {
     pub(crate) id: NodeId,
     pub(crate) state: String,
     pub(crate) host: String,
@@ -78,7 +78,7 @@ pub(crate) struct Node {
     pub(crate) clean_bytes: u64,
 }
 
-impl Node {
+impl DataNodeOverview {
     fn of(s: &ClusterStatus, node: &NodeInfo) -> Self {
         let cores = s.nodes.iter().find(|n| n.node == node.id).map_or(&[][..], |n| &n.cores);
         let sum = |of: fn(&CoreStats) -> u64| cores.iter().map(of).sum::<u64>();
@@ -97,7 +97,7 @@ impl Node {
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Requests {
+pub(crate) struct S3RequestCost {
     pub(crate) kind: &'static str,
     pub(crate) requests: u64,
     pub(crate) usd: f64,
@@ -106,25 +106,29 @@ pub(crate) struct Requests {
 /// The cache hits, cache misses and S3 requests during the metadata leader's recorded history,
 /// which is up to an hour long.
 #[derive(Debug, Serialize)]
-pub(crate) struct Traffic {
+pub(crate) struct TrafficSummary {
     pub(crate) span_ms: u64,
     pub(crate) hits: u64,
     pub(crate) misses: u64,
-    pub(crate) s3: Vec<Requests>,
+    pub(crate) s3: Vec<S3RequestCost>,
     pub(crate) s3_errors: u64,
     pub(crate) usd: f64,
     /// The cost of a month at the same rate of requests. `None`: the history is too short.
     pub(crate) usd_per_month: Option<f64>,
 }
 
-impl Traffic {
+impl TrafficSummary {
     fn of(history: &History) -> Self {
         let kinds = Totals::default().s3.by_kind().into_iter().enumerate();
         let of_kind = |(at, (kind, _)): (usize, (&'static str, u64))| {
             let requests = history.growth(|totals| totals.s3.by_kind()[at].1);
-            Requests { kind, requests, usd: requests as f64 * price(kind) / 1e6 }
+            S3RequestCost {
+                kind,
+                requests,
+                usd: requests as f64 * usd_per_million_s3_requests(kind) / 1e6,
+            }
         };
-        let s3: Vec<Requests> = kinds.map(of_kind).collect();
+        let s3: Vec<S3RequestCost> = kinds.map(of_kind).collect();
         let ends = history.samples.first().zip(history.samples.last());
         let span_ms = ends.map_or(0, |(first, last)| last.at_ms.saturating_sub(first.at_ms));
         let usd = s3.iter().map(|kind| kind.usd).sum();
@@ -150,15 +154,15 @@ pub(crate) struct Cluster {
     pub(crate) now_ms: u64,
     pub(crate) leader: Option<u64>,
     pub(crate) voters: usize,
-    pub(crate) safety: Safety,
-    pub(crate) points: Vec<Point>,
+    pub(crate) safety: DataSafety,
+    pub(crate) points: Vec<ChartPoint>,
     pub(crate) decisions: Vec<Decision>,
     pub(crate) desired_nodes: u32,
     /// The limits of automatic sizing, and the reason for `desired_nodes`. `None`: the number is
     /// fixed.
     pub(crate) sizing: Option<(Sizing, String)>,
-    pub(crate) nodes: Vec<Node>,
-    pub(crate) traffic: Traffic,
+    pub(crate) nodes: Vec<DataNodeOverview>,
+    pub(crate) traffic: TrafficSummary,
     /// The metadata leader's full status, for the details that only `ebb status` and `ebb top`
     /// show.
     #[serde(skip)]
@@ -175,12 +179,17 @@ impl Cluster {
             now_ms: history.now_ms,
             leader: voters.iter().find(|v| v.role == VoterRole::Leader).map(|v| v.id),
             voters: voters.len(),
-            safety: Safety::of(&status, &voters),
-            points: before.zip(samples).map(|(a, b)| Point::between(a, b)).collect(),
-            traffic: Traffic::of(&history),
+            safety: DataSafety::of(&status, &voters),
+            points: before.zip(samples).map(|(a, b)| ChartPoint::between(a, b)).collect(),
+            traffic: TrafficSummary::of(&history),
             decisions: history.decisions,
             desired_nodes: status.desired_nodes,
-            nodes: status.map.nodes.iter().map(|node| Node::of(&status, node)).collect(),
+            nodes: status
+                .map
+                .nodes
+                .iter()
+                .map(|node| DataNodeOverview::of(&status, node))
+                .collect(),
             sizing: status.sizing.clone(),
             bucket: status.bucket.clone(),
             status,
@@ -192,14 +201,14 @@ impl Cluster {
 /// The first rows of a list of jobs, users or volumes, in the format of `ebb … list --json`, and
 /// the length of the whole list.
 #[derive(Debug, Serialize)]
-pub(crate) struct Rows {
+pub(crate) struct TruncatedList {
     pub(crate) count: usize,
     pub(crate) rows: Vec<Value>,
 }
 
-impl Rows {
+impl TruncatedList {
     fn of<T>(all: &[T], json: impl Fn(&T) -> Value) -> Self {
-        Self { count: all.len(), rows: all.iter().take(ROWS_MAX).map(json).collect() }
+        Self { count: all.len(), rows: all.iter().take(LIST_ROWS_MAX).map(json).collect() }
     }
 }
 
@@ -210,37 +219,37 @@ pub(crate) struct Overview {
     /// The state of the cluster's servers. `None` if the caller is not an operator.
     pub(crate) cluster: Option<Cluster>,
     /// The jobs that the caller may see, the newest first.
-    pub(crate) jobs: Rows,
+    pub(crate) jobs: TruncatedList,
     /// The users, sorted like `volumes` by size, the largest first. A user's `bytes` is the sum
     /// over the volumes that the user owns.
-    pub(crate) users: Rows,
-    pub(crate) volumes: Rows,
+    pub(crate) users: TruncatedList,
+    pub(crate) volumes: TruncatedList,
 }
 
 fn job_row(job: &JobInfo) -> Value {
     let mut row = crate::jobs::commands::job_json(job);
-    row["state_text"] = crate::jobs::commands::holder_text(job).into();
+    row["state_text"] = crate::jobs::commands::describe_job_lifetime(job).into();
     row
 }
 
-fn user_rows(mut users: Vec<User>, volumes: &[VolumeStatus]) -> Rows {
+fn user_rows(mut users: Vec<User>, volumes: &[VolumeStatus]) -> TruncatedList {
     let mut owned: HashMap<&str, u64> = HashMap::new();
     for volume in volumes {
         *owned.entry(volume.owner.as_deref().unwrap_or_default()).or_default() += volume.bytes;
     }
     let bytes = |user: &User| owned.get(user.name.as_str()).copied().unwrap_or(0);
     users.sort_by_key(|user| Reverse(bytes(user)));
-    Rows::of(&users, |user| {
+    TruncatedList::of(&users, |user| {
         let mut row = user_json(user);
         row["bytes"] = bytes(user).into();
         row
     })
 }
 
-impl Watcher {
+impl ClusterWatcher {
     /// Fetches the parts of the overview that only operators may see: the state of the servers, and
     /// the list of users. Both are empty for other callers.
-    async fn operators_part(
+    async fn fetch_operator_only_data(
         &self,
         status: impl Future<Output = Result<ClusterStatus, CliError>>,
     ) -> Result<(Option<Cluster>, Vec<User>), CliError> {
@@ -266,18 +275,18 @@ impl Watcher {
     }
 
     pub(crate) async fn overview(&self) -> Result<Overview, CliError> {
-        self.overview_with(self.status()).await
+        self.overview_with_status(self.status()).await
     }
 
     /// Fetches the overview, but takes the cluster's status from the future `status`, so that a
     /// caller who already has the status doesn't fetch it twice.
-    pub(crate) async fn overview_with(
+    pub(crate) async fn overview_with_status(
         &self,
         status: impl Future<Output = Result<ClusterStatus, CliError>>,
     ) -> Result<Overview, CliError> {
         let (operators_part, jobs, volumes) = tokio::join!(
-            self.operators_part(status),
-            query(&self.meta, Query::Jobs, TIMEOUT),
+            self.fetch_operator_only_data(status),
+            query(&self.meta, Query::Jobs, LEADER_CALL_TIMEOUT),
             self.admin(AdminCall::Volumes),
         );
         let (mut cluster, users) = operators_part?;
@@ -289,7 +298,7 @@ impl Watcher {
             (Ok(other), _) => return Err(unexpected(&other)),
             (Err(e), None) => return Err(e),
             (Err(e), Some(cluster)) => {
-                cluster.safety.warn([format!("jobs and volumes are not shown: {e}")]);
+                cluster.safety.add_warnings([format!("jobs and volumes are not shown: {e}")]);
                 Default::default()
             }
         };
@@ -298,9 +307,9 @@ impl Watcher {
         Ok(Overview {
             user: self.token.as_ref().map(|(user, _)| user.clone()),
             cluster,
-            jobs: Rows::of(&jobs, job_row),
+            jobs: TruncatedList::of(&jobs, job_row),
             users: user_rows(users, &volumes),
-            volumes: Rows::of(&volumes, volume_json),
+            volumes: TruncatedList::of(&volumes, volume_json),
         })
     }
 }

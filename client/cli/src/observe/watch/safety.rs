@@ -10,11 +10,11 @@ use serde::Serialize;
 
 /// A metadata server causes a warning if the Raft leader has not heard from it for this many
 /// milliseconds.
-const VOTER_SILENT_MS: u64 = 3_000;
+const VOTER_SILENCE_WARNING_MS: u64 = 3_000;
 /// Maximum number of S3 errors that are shown, the newest first.
-const ERRORS_MAX: usize = 3;
+const SHOWN_S3_ERRORS_MAX: usize = 3;
 /// Maximum age in milliseconds of an S3 error that is still shown.
-const ERROR_AGE_MAX_MS: u64 = 3_600_000;
+const S3_ERROR_AGE_MAX_MS: u64 = 3_600_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -37,7 +37,7 @@ pub(crate) struct S3Error {
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Safety {
+pub(crate) struct DataSafety {
     pub(crate) level: Level,
     pub(crate) headline: String,
     pub(crate) detail: String,
@@ -96,9 +96,9 @@ fn verdict(s: &ClusterStatus, dirty_bytes: u64) -> (Level, String, String) {
     }
 }
 
-impl Safety {
+impl DataSafety {
     /// Adds warnings, and raises the severity to at least [`Level::Warning`] if there are any.
-    pub(crate) fn warn(&mut self, warnings: impl IntoIterator<Item = String>) {
+    pub(crate) fn add_warnings(&mut self, warnings: impl IntoIterator<Item = String>) {
         for warning in warnings {
             self.warnings.push(warning);
             self.level = self.level.max(Level::Warning);
@@ -107,8 +107,8 @@ impl Safety {
 
     /// Adds the facts that the leader doesn't know, if the cluster is the one on this machine:
     /// whether its controller runs, and whether the bucket is on its disk.
-    pub(crate) fn add_local_facts(&mut self, layout: Option<&Layout>) {
-        self.warn(layout.and_then(dead_controller_warning_in));
+    pub(crate) fn add_local_cluster_warnings(&mut self, layout: Option<&Layout>) {
+        self.add_warnings(layout.and_then(dead_controller_warning_in));
         self.disk_loss += &embedded_bucket_note(layout);
     }
 
@@ -119,7 +119,7 @@ impl Safety {
         let (notes, mut warnings): (Vec<_>, Vec<_>) =
             s.warnings.iter().cloned().partition(is_permanent);
         let is_silent = |v: &&VoterStatus| {
-            v.role != VoterRole::Leader && v.heard_ms.is_none_or(|ms| ms > VOTER_SILENT_MS)
+            v.role != VoterRole::Leader && v.heard_ms.is_none_or(|ms| ms > VOTER_SILENCE_WARNING_MS)
         };
         warnings.extend(voters.iter().filter(is_silent).map(
             |VoterStatus { id, address, .. }| {
@@ -133,10 +133,10 @@ impl Safety {
             .filter_map(|(server, last)| {
                 last.clone().map(|(error, age_ms)| S3Error { server, error, age_ms })
             })
-            .filter(|error| error.age_ms < ERROR_AGE_MAX_MS)
+            .filter(|error| error.age_ms < S3_ERROR_AGE_MAX_MS)
             .collect();
         s3_errors.sort_by_key(|error| error.age_ms);
-        s3_errors.truncate(ERRORS_MAX);
+        s3_errors.truncate(SHOWN_S3_ERRORS_MAX);
         Self {
             level: if warnings.is_empty() { level } else { level.max(Level::Warning) },
             headline,
