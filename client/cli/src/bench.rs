@@ -1,5 +1,5 @@
-//! `ebb bench`: starts `ebb-bench`, a separate program that a user who only stores files doesn't
-//! need.
+//! `ebb bench`: starts `ebb-bench`. The benchmarks are a separate program, because most users don't
+//! need them.
 
 use clap::Args;
 use ebb_cli::exit::CliError;
@@ -9,9 +9,9 @@ use std::io::ErrorKind;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-const PROGRAM: &str = "ebb-bench";
+const BENCH_EXECUTABLE: &str = "ebb-bench";
 
-/// `ebb bench`
+/// The command-line arguments of `ebb bench`.
 #[derive(Args, Debug)]
 pub(crate) struct Bench {
     /// Arguments of `ebb-bench`
@@ -20,9 +20,9 @@ pub(crate) struct Bench {
 }
 
 /// Replaces this process by `ebb-bench`. Returns only if that fails.
-pub(crate) fn run(cli: &Target, args: &Bench) -> Result<(), CliError> {
-    let sibling = std::env::current_exe().ok().map(|ebb| ebb.with_file_name(PROGRAM));
-    let program = sibling.filter(|path| path.exists()).unwrap_or_else(|| PROGRAM.into());
+pub(crate) fn exec_bench_program(cli: &Target, args: &Bench) -> Result<(), CliError> {
+    let sibling = std::env::current_exe().ok().map(|ebb| ebb.with_file_name(BENCH_EXECUTABLE));
+    let program = sibling.filter(|path| path.exists()).unwrap_or_else(|| BENCH_EXECUTABLE.into());
     let mut command = Command::new(&program);
     command.args(&args.args);
     if let Some(dir) = &cli.dir {

@@ -1,9 +1,9 @@
-//! The headers of objects: a PUT stores them in an extended attribute of the file (its *record*),
-//! and a GET returns them from there (R128).
+//! Stores and restores the HTTP headers of objects. A PUT stores the headers in an extended
+//! attribute of the file (the *header record*), and a GET reads them from that attribute (R128).
 
 use crate::lock;
 use crate::sums::ObjectChecksum;
-use crate::tree::Tree;
+use crate::tree::CallerFileSystem;
 use ebb_client::{Attr, FileKind, InodeId, Time};
 use ebb_metaplane_protocol::object::{
     CHECKSUM, Etag, HEADERS, Headers, NewObject, PARTS, STORED_HTTP_HEADERS,
@@ -17,18 +17,19 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
-/// Bytes of a record that are reserved for the gateway's own entries: a checksum, and the etag to
-/// which it belongs.
-const OWN_BYTES: usize = 160;
-/// Limit of the cache of headers, in files.
-const KNOWN_MAX: usize = 16_384;
-const USER: &str = "x-amz-meta-";
+/// Number of bytes in an object's stored headers that are reserved for the gateway's own entries: a
+/// checksum, and the etag to which the checksum belongs.
+const RESERVED_RECORD_BYTES: usize = 160;
+/// Maximum number of files whose headers are cached. A full cache is cleared.
+const CACHED_FILES_MAX: usize = 16_384;
+const USER_METADATA_PREFIX: &str = "x-amz-meta-";
 
-pub(crate) fn tag(etag: Etag) -> ETag {
+pub(crate) fn to_s3_etag(etag: Etag) -> ETag {
     ETag::Strong(etag.to_string())
 }
 
-/// The etag of an object. A folder's marker has the MD5 of an empty body.
+/// Returns the etag of an object. A folder counts as an empty object, so it gets the MD5 of no
+/// bytes.
 pub(crate) fn etag_of(attr: &Attr) -> Etag {
     match attr.kind {
         FileKind::Directory => Etag::of_object("d41d8cd98f00b204e9800998ecf8427e"),
@@ -36,23 +37,24 @@ pub(crate) fn etag_of(attr: &Attr) -> Etag {
     }
 }
 
-/// A time in whole seconds, so that a listing and a HEAD agree.
+/// Converts a file's time to an S3 timestamp. The time is rounded down to whole seconds, so that a
+/// listing and a HEAD agree.
 pub(crate) fn timestamp(time: Time) -> Timestamp {
     let at = time::OffsetDateTime::from_unix_timestamp(time.0.div_euclid(1_000_000_000).max(0));
     at.unwrap_or(time::OffsetDateTime::UNIX_EPOCH).into()
 }
 
-pub(crate) fn signed(number: u64) -> i64 {
+pub(crate) fn saturating_i64(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-fn bytes_of(headers: &Headers, etag: Etag) -> usize {
+fn stored_size_bytes(headers: &Headers, etag: Etag) -> usize {
     text_bytes(&Vec::from_iter(headers.record(etag).map(|record| (HEADERS.to_vec(), record))))
 }
 
-/// The headers of a request that are stored with its object. Refuses headers that ask for a feature
-/// that the gateway doesn't have.
-pub(crate) fn of_request(request: &HeaderMap) -> S3Result<Headers> {
+/// Extracts the request headers that are to be stored with the object. Fails if a header asks for a
+/// feature that the gateway doesn't have, or if the headers are too large.
+pub(crate) fn headers_to_store(request: &HeaderMap) -> S3Result<Headers> {
     let mut headers = Headers::default();
     for (name, value) in request {
         let name = name.as_str();
@@ -61,7 +63,7 @@ pub(crate) fn of_request(request: &HeaderMap) -> S3Result<Headers> {
         if unsupported.iter().any(|begin| name.starts_with(begin)) {
             return Err(s3_error!(NotImplemented, "the gateway has no {name}: leave it out"));
         }
-        let stored_name = match name.strip_prefix(USER) {
+        let stored_name = match name.strip_prefix(USER_METADATA_PREFIX) {
             Some(user) if user.is_empty() || user.starts_with("ebb-") => continue,
             Some(user) => user.to_owned(),
             None if STORED_HTTP_HEADERS.contains(&name) => format!(":{name}"),
@@ -69,22 +71,25 @@ pub(crate) fn of_request(request: &HeaderMap) -> S3Result<Headers> {
         };
         let mut value = String::from_utf8_lossy(value.as_bytes()).into_owned();
         if name == "content-encoding" {
-            // `aws-chunked` describes the request's transfer, not the object.
+            // Don't store the encoding `aws-chunked`: it describes how the request was transferred,
+            // not the object.
             let codings = value.split(',').filter(|coding| coding.trim() != "aws-chunked");
             value = codings.collect::<Vec<_>>().join(",").trim().to_owned();
         }
-        if !value.is_empty() || name.starts_with(USER) {
+        if !value.is_empty() || name.starts_with(USER_METADATA_PREFIX) {
             headers.0.insert(stored_name, value);
         }
     }
-    if bytes_of(&headers, Etag::default()) + OWN_BYTES > XATTRS_TEXT_BYTES_MAX {
+    if stored_size_bytes(&headers, Etag::default()) + RESERVED_RECORD_BYTES > XATTRS_TEXT_BYTES_MAX
+    {
         return Err(s3_error!(MetadataTooLarge, "headers and metadata may have about 1,300 bytes"));
     }
     Ok(headers)
 }
 
-/// The record of a new object. The parts' checksums, and then their sizes, are left out if they
-/// don't fit.
+/// Builds the metadata to store with a new object: etag, headers, checksum, and the list of parts.
+/// If the extended attribute has too little space, the parts' checksums are left out first, and
+/// then the parts' sizes.
 pub(crate) fn new_object(
     mut headers: Headers,
     etag: Etag,
@@ -103,20 +108,24 @@ pub(crate) fn new_object(
         // The list of parts may fill only half of the space: the rest stays for extended attributes
         // that a mount may set.
         let bytes_max = XATTRS_TEXT_BYTES_MAX / if name == PARTS { 2 } else { 1 };
-        if bytes_of(&more, etag) <= bytes_max {
+        if stored_size_bytes(&more, etag) <= bytes_max {
             headers = more;
         }
     }
     NewObject { etag, headers: headers.record(etag) }
 }
 
-pub(crate) fn sum_of(headers: &Headers) -> Option<ObjectChecksum> {
+pub(crate) fn stored_checksum(headers: &Headers) -> Option<ObjectChecksum> {
     ObjectChecksum::of_record(headers.0.get(CHECKSUM)?)
 }
 
-/// The byte range of a part (numbered from 1), and its checksum if that was stored. The record has
-/// the parts' sizes run-length encoded, as `SIZExCOUNT[xCHECKSUM];…`.
-pub(crate) fn part_of(headers: &Headers, number: u64) -> Option<(Range<u64>, Option<&str>)> {
+/// Returns the byte range of part `number` (from 1) of an object, and the part's checksum if that
+/// was stored. The stored headers have the parts' sizes run-length encoded, as
+/// `SIZExCOUNT[xCHECKSUM];…`.
+pub(crate) fn part_range_and_checksum(
+    headers: &Headers,
+    number: u64,
+) -> Option<(Range<u64>, Option<&str>)> {
     let (mut start, mut before) = (0u64, number.checked_sub(1)?);
     for run in headers.0.get(PARTS)?.split(';') {
         let mut fields = run.splitn(3, 'x');
@@ -131,15 +140,16 @@ pub(crate) fn part_of(headers: &Headers, number: u64) -> Option<(Range<u64>, Opt
     None
 }
 
-/// The headers of a reply about the object at `key`.
-pub(crate) fn for_reply(headers: &Headers, key: &str) -> HeaderMap {
+/// Converts an object's stored headers into the HTTP headers of a GET or HEAD reply. The default
+/// content type is guessed from `key`.
+pub(crate) fn to_reply_headers(headers: &Headers, key: &str) -> HeaderMap {
     let mut reply = HeaderMap::new();
     let usual = ebb_bucket::content_type(key).unwrap_or("binary/octet-stream");
     reply.insert(CONTENT_TYPE, HeaderValue::from_static(usual));
     for (name, value) in headers.0.iter().filter(|(name, _)| !name.starts_with("ebb-")) {
         let name = match name.strip_prefix(':') {
             Some(header) if STORED_HTTP_HEADERS.contains(&header) => HeaderName::try_from(header),
-            _ => HeaderName::try_from(format!("{USER}{name}")),
+            _ => HeaderName::try_from(format!("{USER_METADATA_PREFIX}{name}")),
         };
         if let (Ok(name), Ok(value)) = (name, HeaderValue::from_bytes(value.as_bytes())) {
             reply.insert(name, value);
@@ -153,7 +163,7 @@ pub(crate) fn for_reply(headers: &Headers, key: &str) -> HeaderMap {
 #[derive(Default)]
 pub(crate) struct HeaderCache(Mutex<HashMap<(InodeId, Time, Etag), Arc<Headers>>>);
 
-impl Tree {
+impl CallerFileSystem {
     pub(crate) async fn headers(&self, attr: &Attr) -> ebb_client::Result<Arc<Headers>> {
         if !attr.xattrs {
             return Ok(Arc::default());
@@ -162,10 +172,10 @@ impl Tree {
         if let Some(headers) = lock(known).get(&version) {
             return Ok(Arc::clone(headers));
         }
-        let xattrs = self.limited_call(self.fs.xattrs(attr.inode)).await?;
+        let xattrs = self.call_within_user_limit(self.fs.xattrs(attr.inode)).await?;
         let headers = Arc::new(Headers::of(&xattrs, attr.etag));
         let mut known = lock(known);
-        if known.len() >= KNOWN_MAX {
+        if known.len() >= CACHED_FILES_MAX {
             known.clear();
         }
         known.insert(version, Arc::clone(&headers));
@@ -184,7 +194,8 @@ mod tests {
             new_object(Headers::default(), Etag::default(), None, &sizes.map(|n| (n, None)));
         let xattrs = vec![(HEADERS.to_vec(), object.headers.expect("a record"))];
         let headers = Headers::of(&xattrs, object.etag);
-        let found: Vec<_> = (0..8).filter_map(|n| Some(part_of(&headers, n)?.0)).collect();
+        let found: Vec<_> =
+            (0..8).filter_map(|n| Some(part_range_and_checksum(&headers, n)?.0)).collect();
         assert_eq!(found, [0..7, 7..14, 14..21, 21..26, 26..33, 33..34]);
     }
 }

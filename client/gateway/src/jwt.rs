@@ -10,21 +10,22 @@ use ring::signature::{
 };
 use serde_json::Value;
 
-/// How far the issuer's clock may be ahead, in seconds.
-const SKEW_S: u64 = 60;
+/// Number of seconds by which the clock of a JWT's issuer may be ahead of this machine's clock.
+const CLOCK_SKEW_S_MAX: u64 = 60;
 
 enum Key {
     Rsa(RsaPublicKeyComponents<Vec<u8>>),
-    /// An uncompressed point.
+    /// An ECDSA public key on the curve P-256, as an uncompressed point.
     P256(Vec<u8>),
 }
 
-/// The keys with which an issuer signs.
+/// The public keys that verify the JWTs of one issuer.
 #[derive(Default)]
-pub(crate) struct Keys(Vec<Key>);
+pub(crate) struct IssuerKeys(Vec<Key>);
 
-impl Keys {
-    /// Reads a key set (RFC 7517). Keys of other kinds are left out.
+impl IssuerKeys {
+    /// Parses a JSON Web Key Set (RFC 7517). Keeps only the RSA and P-256 keys that are meant for
+    /// signing.
     pub(crate) fn of_json(text: &[u8]) -> Result<Self, String> {
         let set: Value = serde_json::from_slice(text).map_err(|e| e.to_string())?;
         let for_signing = |key: &&Value| key["use"].as_str().is_none_or(|to| to == "sig");
@@ -48,7 +49,7 @@ impl Keys {
 
 /// A parsed token whose signature is not verified yet.
 pub(crate) struct Jwt<'a> {
-    signed: &'a str,
+    signed_text: &'a str,
     signature: Vec<u8>,
     header: Value,
     claims: Value,
@@ -57,10 +58,10 @@ pub(crate) struct Jwt<'a> {
 impl<'a> Jwt<'a> {
     pub(crate) fn parse(text: &'a str) -> Result<Self, &'static str> {
         let json = |part: &str| serde_json::from_slice(&BASE64.decode(part).ok()?).ok();
-        let parsed = text.rsplit_once('.').and_then(|(signed, signature)| {
+        let parsed = text.rsplit_once('.').and_then(|(signed_text, signature)| {
             let ((header, claims), signature) =
-                (signed.split_once('.')?, BASE64.decode(signature).ok()?);
-            Some(Self { signed, signature, header: json(header)?, claims: json(claims)? })
+                (signed_text.split_once('.')?, BASE64.decode(signature).ok()?);
+            Some(Self { signed_text, signature, header: json(header)?, claims: json(claims)? })
         });
         parsed.ok_or("this is no JSON Web Token")
     }
@@ -74,18 +75,18 @@ impl<'a> Jwt<'a> {
     /// seconds since 1970.
     pub(crate) fn verify(
         &self,
-        keys: &Keys,
+        keys: &IssuerKeys,
         audience: &str,
         now_s: u64,
     ) -> Result<(String, u64), &'static str> {
-        let (signed, signature) = (self.signed.as_bytes(), &self.signature);
+        let (signed_text, signature) = (self.signed_text.as_bytes(), &self.signature);
         let has_signed = |key: &Key| match (self.header["alg"].as_str(), key) {
             (Some("RS256"), Key::Rsa(key)) => {
-                key.verify(&RSA_PKCS1_2048_8192_SHA256, signed, signature).is_ok()
+                key.verify(&RSA_PKCS1_2048_8192_SHA256, signed_text, signature).is_ok()
             }
             (Some("ES256"), Key::P256(point)) => {
                 UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point)
-                    .verify(signed, signature)
+                    .verify(signed_text, signature)
                     .is_ok()
             }
             _ => false,
@@ -100,7 +101,7 @@ impl<'a> Jwt<'a> {
             return Err("it is for another audience");
         }
         let time = |name: &str| self.claims[name].as_f64().map(|seconds| seconds as u64);
-        if time("nbf").is_some_and(|begin| begin > now_s + SKEW_S) {
+        if time("nbf").is_some_and(|begin| begin > now_s + CLOCK_SKEW_S_MAX) {
             return Err("it is not valid yet");
         }
         let end = time("exp").filter(|end| *end > now_s).ok_or("it has ended, or has no end")?;

@@ -1,11 +1,11 @@
 //! A client's connection, with one method for each call of the library. Each process that uses a
 //! connection gets a session of its own, at its first call.
 
-use crate::call::{ByteCounter, Call, Output};
+use crate::call::{ByteCounter, Call, IntoPythonResult};
 use crate::failure::{Failure, Result};
-use crate::file::{Reader, Span, Writer};
+use crate::file::{Reader, SliceBounds, Writer};
 use crate::process::{Process, ProcessLocal, lock};
-use crate::raw::{HeldBuffers, Source};
+use crate::raw::{KeptAliveBuffers, PythonInputBuffer};
 use ebbtide::{Bytes, Client, Config, ErrorKind, JobHints, Put, Secret};
 use futures::future::{BoxFuture, FutureExt, Shared, join_all};
 use futures::stream::{self, StreamExt, TryStreamExt};
@@ -19,16 +19,17 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::{OnceCell, Semaphore};
 
-/// Files, and ranges, that one call reads or writes at a time.
-const AT_ONCE: usize = 64;
+/// Maximum number of files, and of byte ranges, that one batch call reads or writes concurrently.
+const CONCURRENT_TRANSFERS_MAX: usize = 64;
 /// `get` returns a range up to this size as `bytes`. For a larger range it returns the open file.
-const ONE_STEP_BYTES_MAX: u64 = 1 << 20;
+const DIRECT_GET_BYTES_MAX: u64 = 1 << 20;
 /// How long a connect waits for a cluster, unless the client's timeout is shorter.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a close waits for the end of the session. After that the session just expires.
+/// Timeout for closing the session with the cluster. If it passes, the session is left to expire.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where a cluster is, and the secret for it: `ClusterAccess` of `_types.py`.
+/// The addresses of a cluster's metadata servers, and the credential for the cluster. Mirrors the
+/// Python class `ClusterAccess` in `_types.py`.
 #[derive(FromPyObject)]
 struct ClusterAccess {
     servers: String,
@@ -38,7 +39,7 @@ struct ClusterAccess {
     token_file: Option<PathBuf>,
 }
 
-/// `PutOptions` of `_types.py`.
+/// The options of a put. Mirrors the Python class `PutOptions` in `_types.py`.
 #[derive(FromPyObject)]
 struct PutOptions {
     if_absent: bool,
@@ -46,7 +47,7 @@ struct PutOptions {
     sync: bool,
 }
 
-/// `JobHints` of `_types.py`.
+/// The expected resource needs of a job. Mirrors the Python class `JobHints` in `_types.py`.
 #[derive(FromPyObject)]
 struct Hints {
     latency_sensitive: bool,
@@ -73,21 +74,23 @@ pub(crate) fn find(
     })
 }
 
-/// One session, in one process.
+/// A client's session with the cluster, which belongs to one process. It connects at the first
+/// call.
 pub(crate) struct Session {
     config: Config,
     timeout: Duration,
     client: OnceCell<Client>,
-    /// Whether a put has returned before its name was durable.
-    has_unsynced: AtomicBool,
+    /// Whether a put without `sync` was made, whose file may not be durable yet. If so, closing the
+    /// session syncs first.
+    has_unsynced_puts: AtomicBool,
     /// The task that closes the session, once a close has begun.
-    closing: OnceLock<Shared<BoxFuture<'static, Result<()>>>>,
+    close_task: OnceLock<Shared<BoxFuture<'static, Result<()>>>>,
 }
 
 impl Session {
     async fn client(&self) -> Result<Client> {
         let connect = async || {
-            if self.closing.get().is_some() {
+            if self.close_task.get().is_some() {
                 return Err(Failure::Os(libc::ECANCELED, "the client was closed".into()));
             }
             let timeout = self.timeout.min(CONNECT_TIMEOUT);
@@ -104,24 +107,27 @@ impl Session {
         self.client.get_or_try_init(connect).await.cloned()
     }
 
-    /// Makes all puts durable, and ends the session. One task of the runtime does that, and all
-    /// callers wait for the task. The first caller can't do it: SIGTERM may stop its thread.
+    /// Makes all puts durable, and ends the session. The work runs in one task of the runtime, for
+    /// which all callers wait. It can't run on the first caller's thread, because SIGTERM may park
+    /// that thread for good.
     pub(crate) async fn close(self: &Arc<Self>) -> Result<()> {
         let session = Arc::clone(self);
         let close = async move {
-            // This waits for a connect that another thread has begun.
+            // Wait for a connect that another thread has begun. The initializer fails on purpose,
+            // so that a session that never connected doesn't connect now.
             let connected = session.client.get_or_try_init(async || Err(()));
             let Ok(Ok(client)) = tokio::time::timeout(CLOSE_TIMEOUT, connected).await else {
                 return Ok(());
             };
             let synced =
-                if session.has_unsynced.load(Relaxed) { client.sync().await } else { Ok(()) };
-            // The sync has decided about all puts. So a failed disconnect loses nothing.
+                if session.has_unsynced_puts.load(Relaxed) { client.sync().await } else { Ok(()) };
+            // Ignore a failed disconnect, which loses nothing: the sync above has already made all
+            // puts durable, or has returned their error.
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, client.disconnect()).await;
             Ok(synced?)
         };
         let task = || tokio::spawn(close).map(|ended| ended.unwrap_or(Err(Failure::Panic)));
-        self.closing.get_or_init(|| task().boxed().shared()).clone().await
+        self.close_task.get_or_init(|| task().boxed().shared()).clone().await
     }
 }
 
@@ -130,32 +136,34 @@ impl Session {
 pub(crate) struct Connection {
     config: Config,
     timeout: Duration,
-    /// Only a thread with the GIL locks this. A fork needs the GIL, so no child finds it locked.
+    /// The current session, if any. Only a thread that holds the GIL locks this mutex. A fork needs
+    /// the GIL too, so a forked child never finds the mutex locked.
     session: Mutex<Option<ProcessLocal<Arc<Session>>>>,
 }
 
 impl Connection {
-    /// The session of this process. Makes a new one at the first call, after a fork or a close.
+    /// Returns this process's session with the cluster. Creates a new session at the first call,
+    /// after a fork, and after a close.
     fn session(&self, py: Python<'_>) -> PyResult<(&'static Process, Arc<Session>)> {
         let process = Process::get(py)?;
         let mut slot = lock(&self.session);
         let current = slot.as_ref().and_then(ProcessLocal::get);
-        if let Some(session) = current.filter(|session| session.closing.get().is_none()) {
+        if let Some(session) = current.filter(|session| session.close_task.get().is_none()) {
             return Ok((process, Arc::clone(session)));
         }
         let session = Arc::new(Session {
             config: self.config.clone().label(format!("Python, pid {}", std::process::id())),
             timeout: self.timeout,
             client: OnceCell::new(),
-            has_unsynced: AtomicBool::new(false),
-            closing: OnceLock::new(),
+            has_unsynced_puts: AtomicBool::new(false),
+            close_task: OnceLock::new(),
         });
-        process.add(&session);
+        process.register_session(&session);
         *slot = Some(ProcessLocal::new(Arc::clone(&session)));
         Ok((process, session))
     }
 
-    fn call<T: Output, F: Future<Output = Result<T>> + Send>(
+    fn call<T: IntoPythonResult, F: Future<Output = Result<T>> + Send>(
         &self,
         py: Python<'_>,
         work: impl FnOnce(Client) -> F + Send + 'static,
@@ -164,14 +172,15 @@ impl Connection {
         Ok(Call::new(process, async move { work(session.client().await?).await }))
     }
 
-    /// Converts the options. For a put without a sync, notes that the close has to sync.
+    /// Converts Python's put options to the library's. If the put doesn't sync, records that
+    /// closing the session must sync.
     fn prepare_put(&self, py: Python<'_>, options: PutOptions) -> PyResult<Put> {
         let PutOptions { if_absent, if_version, sync } = options;
         let if_version = if_version.map(|version| version.parse()).transpose();
         let if_version =
             if_version.map_err(|e| PyValueError::new_err(format!("{e}: use Meta.version")))?;
         if !sync {
-            self.session(py)?.1.has_unsynced.store(true, Relaxed);
+            self.session(py)?.1.has_unsynced_puts.store(true, Relaxed);
         }
         Ok(Put { if_absent, if_version, sync })
     }
@@ -181,12 +190,12 @@ impl Connection {
 async fn get(
     client: &Client,
     path: &str,
-    span: Span,
+    span: SliceBounds,
     process: &'static Process,
-) -> Result<Box<dyn Output>> {
+) -> Result<Box<dyn IntoPythonResult>> {
     let reader = client.reader(path).await?;
-    let range = span.within(reader.meta().size);
-    if range.end - range.start > ONE_STEP_BYTES_MAX {
+    let range = span.to_byte_range(reader.meta().size);
+    if range.end - range.start > DIRECT_GET_BYTES_MAX {
         return Ok(Box::new(Reader::new(process, reader)));
     }
     Ok(Box::new(reader.read_at(range).await?))
@@ -196,30 +205,33 @@ async fn get(
 async fn get_ranges(
     client: &Client,
     path: String,
-    spans: Vec<(usize, Span)>,
+    spans: Vec<(usize, SliceBounds)>,
     reads: &Semaphore,
 ) -> Vec<(usize, Result<Bytes>)> {
     let reader = &client.reader(&path).await.map_err(Failure::from);
-    let read = async |(index, span): (usize, Span)| {
+    let read = async |(index, span): (usize, SliceBounds)| {
         let _permit = reads.acquire().await;
         let bytes = match reader {
-            Ok(reader) => reader.read_at(span.within(reader.meta().size)).await.map_err(Into::into),
+            Ok(reader) => {
+                reader.read_at(span.to_byte_range(reader.meta().size)).await.map_err(Into::into)
+            }
             Err(e) => Err(e.clone()),
         };
         (index, bytes)
     };
     let all: Vec<_> = spans.into_iter().map(read).collect();
-    stream::iter(all).buffer_unordered(AT_ONCE).collect().await
+    stream::iter(all).buffer_unordered(CONCURRENT_TRANSFERS_MAX).collect().await
 }
 
-/// `ebbtide.Client` documents the calls.
+/// The methods that Python calls. The Python class `ebbtide.Client` documents each of them.
 #[pymethods]
 impl Connection {
     #[new]
     fn new(access: ClusterAccess, timeout: Duration) -> PyResult<Self> {
         let ClusterAccess { servers, is_token, secret, token_file } = access;
         let config = if is_token {
-            // A worker on another machine may lack the file.
+            // Prefer the token file, but fall back to the token's text: a worker process on another
+            // machine may lack the file.
             token_file
                 .and_then(|file| Config::with_token_file(&servers, file).ok())
                 .map_or_else(|| Config::with_token(&servers, &secret), Ok)
@@ -253,19 +265,19 @@ impl Connection {
         options: PutOptions,
     ) -> PyResult<Call> {
         let options = self.prepare_put(py, options)?;
-        let (mut buffers, transferred) = (HeldBuffers::default(), ByteCounter::default());
+        let (mut buffers, transferred) = (KeptAliveBuffers::default(), ByteCounter::default());
         let parts = parts.into_iter().map(|part| buffers.source(part));
         let (parts, counter) = (parts.collect::<PyResult<Vec<_>>>()?, Arc::clone(&transferred));
         let call = self.call(py, async move |client| {
-            let parts: Vec<_> = parts.iter().map(Source::bytes).collect();
+            let parts: Vec<_> = parts.iter().map(PythonInputBuffer::bytes).collect();
             Ok(client.put_parts(&path, &parts, options, |n| counter.store(n, Relaxed)).await?)
         });
         Ok(call?.with_buffers(buffers, transferred))
     }
 
-    /// Puts several files, and then syncs once.
+    /// Returns a call that writes several files, and then makes them all durable with one sync.
     fn put_many(&self, py: Python<'_>, files: Vec<(String, PyBuffer<u8>)>) -> PyResult<Call> {
-        let (mut buffers, transferred) = (HeldBuffers::default(), ByteCounter::default());
+        let (mut buffers, transferred) = (KeptAliveBuffers::default(), ByteCounter::default());
         let files = files.into_iter().map(|(path, data)| Ok((path, buffers.source(data)?)));
         let (files, counter) = (files.collect::<PyResult<Vec<_>>>()?, Arc::clone(&transferred));
         let call = self.call(py, async move |client| {
@@ -279,7 +291,7 @@ impl Connection {
                 }
                 Ok(())
             };
-            let putters: Vec<_> = (0..AT_ONCE / 4).map(|_| putter()).collect();
+            let putters: Vec<_> = (0..CONCURRENT_TRANSFERS_MAX / 4).map(|_| putter()).collect();
             let put: Result<()> = join_all(putters).await.into_iter().collect();
             put.and(client.sync().await.map_err(Failure::from))
         });
@@ -293,11 +305,12 @@ impl Connection {
         start: Option<i64>,
         end: Option<i64>,
     ) -> PyResult<Call> {
-        let (process, span) = (Process::get(py)?, Span(start, end));
+        let (process, span) = (Process::get(py)?, SliceBounds(start, end));
         self.call(py, async move |client| get(&client, &path, span, process).await)
     }
 
-    /// Each result is `bytes` or an exception.
+    /// Returns a call that reads several byte ranges. The call's result is a list with a `bytes` or
+    /// an exception object for each range.
     fn get_many(
         &self,
         py: Python<'_>,
@@ -306,12 +319,12 @@ impl Connection {
         self.call(py, async move |client| {
             let mut files = BTreeMap::<_, Vec<_>>::new();
             for (index, (path, start, end)) in ranges.into_iter().enumerate() {
-                files.entry(path).or_default().push((index, Span(start, end)));
+                files.entry(path).or_default().push((index, SliceBounds(start, end)));
             }
-            let reads = Semaphore::new(AT_ONCE);
+            let reads = Semaphore::new(CONCURRENT_TRANSFERS_MAX);
             let each =
                 stream::iter(files).map(|(path, spans)| get_ranges(&client, path, spans, &reads));
-            let mut all = each.buffer_unordered(AT_ONCE).concat().await;
+            let mut all = each.buffer_unordered(CONCURRENT_TRANSFERS_MAX).concat().await;
             all.sort_unstable_by_key(|(index, _)| *index);
             Ok(all.into_iter().map(|(_, bytes)| bytes).collect::<Vec<_>>())
         })
@@ -394,7 +407,7 @@ impl Connection {
         self.call(py, async move |client| Ok(client.copy(&source, &target, options).await?))
     }
 
-    /// The result is the job's directory.
+    /// Returns a call that begins a job. The call's result is the path of the job's directory.
     fn begin_job(&self, py: Python<'_>, label: String, hints: Hints) -> PyResult<Call> {
         let Hints { latency_sensitive, concurrency, capacity_bytes, peak_bytes_per_s } = hints;
         let hints = JobHints { latency_sensitive, concurrency, capacity_bytes, peak_bytes_per_s };

@@ -1,4 +1,5 @@
-//! The state of one process: its runtime and its sessions. A forked child makes its own.
+//! The per-process state of the module: the tokio runtime, and the sessions with clusters. A forked
+//! child creates its own state.
 
 use crate::call::Call;
 use crate::connection::Session;
@@ -9,10 +10,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// Most threads of the runtime. They read the sockets, and check and decrypt the data.
-const THREADS_MAX: usize = 4;
-/// The longest time between SIGTERM and the end of the process.
-const TERM_GRACE: Duration = Duration::from_secs(5);
+/// Maximum number of the tokio runtime's worker threads, which read the sockets, and verify and
+/// decrypt the data.
+const RUNTIME_THREADS_MAX: usize = 4;
+/// Maximum time for closing the sessions after SIGTERM. Then the process ends anyway.
+const SIGTERM_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// A value that only the process that made it may use or drop. In a forked child the value's
 /// threads are missing, its locks may be held, and its sockets and epoll instance are still the
@@ -27,7 +29,8 @@ impl<T> ProcessLocal<T> {
         Self { pid: raw::pid(), value: Some(value) }
     }
 
-    /// `None` in a forked child.
+    /// Returns the value, or `None` if this process is a forked child of the process that created
+    /// the value.
     pub(crate) fn get(&self) -> Option<&T> {
         self.value.as_ref().filter(|_| self.pid == raw::pid())
     }
@@ -53,13 +56,15 @@ pub(crate) struct Process {
 
 struct ModuleState {
     process: Option<ProcessLocal<&'static Process>>,
-    /// Whether this process is a worker, which `Pool.terminate` may end.
-    is_worker: bool,
+    /// Whether this process is a `multiprocessing` worker, which `Pool.terminate` may end with
+    /// SIGTERM.
+    is_pool_worker: bool,
 }
 
-/// Only a thread with the GIL locks this. A fork needs the GIL, so no child finds it locked.
+/// The module's global state. Only a thread that holds the GIL locks this mutex. A fork needs the
+/// GIL too, so a forked child never finds the mutex locked.
 static MODULE_STATE: Mutex<ModuleState> =
-    Mutex::new(ModuleState { process: None, is_worker: false });
+    Mutex::new(ModuleState { process: None, is_pool_worker: false });
 
 impl ModuleState {
     fn process(&self) -> Option<&'static Process> {
@@ -68,7 +73,8 @@ impl ModuleState {
 }
 
 impl Process {
-    /// The state of this process. The first call starts its threads.
+    /// Returns the state of this process. The first call in a process starts the tokio runtime's
+    /// threads.
     pub(crate) fn get(_gil: Python<'_>) -> PyResult<&'static Self> {
         let mut state = lock(&MODULE_STATE);
         if let Some(process) = state.process() {
@@ -76,13 +82,13 @@ impl Process {
         }
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
         let runtime = Builder::new_multi_thread()
-            .worker_threads((processors / 2).clamp(1, THREADS_MAX))
+            .worker_threads((processors / 2).clamp(1, RUNTIME_THREADS_MAX))
             .thread_name("ebbtide")
             .enable_all()
             .build()?;
         let process = &*Box::leak(Box::new(Self { runtime, sessions: Mutex::default() }));
         state.process = Some(ProcessLocal::new(process));
-        if state.is_worker {
+        if state.is_pool_worker {
             process.start_sigterm_thread()?;
         }
         Ok(process)
@@ -92,7 +98,7 @@ impl Process {
         self.runtime.handle()
     }
 
-    pub(crate) fn add(&self, session: &Arc<Session>) {
+    pub(crate) fn register_session(&self, session: &Arc<Session>) {
         let mut sessions = lock(&self.sessions);
         sessions.retain(|session| session.strong_count() > 0);
         sessions.push(Arc::downgrade(session));
@@ -111,8 +117,10 @@ impl Process {
         let (mut signals, pipe) = std::io::pipe()?;
         std::thread::Builder::new().name("ebb-sigterm".into()).spawn(move || {
             if signals.read_exact(&mut [0]).is_ok() {
-                // The process is ending, so there is no caller to tell.
-                let ending = async { tokio::time::timeout(TERM_GRACE, self.disconnect()).await };
+                // Ignore errors from closing the sessions: the process is ending, and there is no
+                // caller to report them to.
+                let ending =
+                    async { tokio::time::timeout(SIGTERM_GRACE_PERIOD, self.disconnect()).await };
                 let _ = self.runtime.block_on(ending);
                 raw::terminate();
             }
@@ -122,27 +130,28 @@ impl Process {
     }
 }
 
-/// After SIGTERM, parks the calling thread until the process ends. Otherwise its call could begin a
-/// new session, or fail because its session was closed.
-pub(crate) fn stop_if_terminating(py: Python<'_>) {
+/// If SIGTERM has arrived, parks the calling thread until the process ends. Otherwise the thread's
+/// call could open a new session, or fail because its session was just closed.
+pub(crate) fn park_thread_if_terminating(py: Python<'_>) {
     while raw::is_terminating() {
         py.detach(std::thread::park);
     }
 }
 
-/// A call that ends the sessions of this process, or `None` if it has had none. A later call of a
-/// client connects again.
+/// Returns a call that closes all sessions of this process, or `None` if the process has had no
+/// session. A client that is used afterwards connects again.
 #[pyfunction]
 pub(crate) fn disconnect_all() -> Option<Call> {
     let process = lock(&MODULE_STATE).process()?;
     Some(Call::new(process, process.disconnect()))
 }
 
-/// From now on, SIGTERM ends the sessions before it ends this process.
+/// Arranges that SIGTERM first closes this process's sessions with the cluster, and only then ends
+/// the process.
 #[pyfunction]
 pub(crate) fn disconnect_at_sigterm() -> PyResult<()> {
     let mut state = lock(&MODULE_STATE);
-    let is_new = !std::mem::replace(&mut state.is_worker, true);
+    let is_new = !std::mem::replace(&mut state.is_pool_worker, true);
     match state.process() {
         Some(process) if is_new => Ok(process.start_sigterm_thread()?),
         _ => Ok(()),

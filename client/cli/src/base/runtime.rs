@@ -1,11 +1,12 @@
-//! The async runtime of both programs, so that benchmarks measure the client as mounts run it.
+//! The async runtime of `ebb` and `ebb-bench`. Both use the same settings, so that benchmarks
+//! measure the client as it runs in a mount.
 
 use super::exit::CliError;
 
 /// Runs a command to its end. Fails also if the runtime's threads can't be started.
 pub fn block_on(command: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
     tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(worker_threads())
+        .worker_threads(worker_thread_count())
         .enable_all()
         .build()
         .map_err(|e| CliError::new(format!("cannot start the runtime: {e}")))
@@ -17,10 +18,11 @@ pub fn block_on(command: impl Future<Output = Result<(), CliError>>) -> Result<(
         })
 }
 
-/// Threads of the runtime: one for two cores, eight at most. These processes mostly pass on small
-/// messages. Moving a message to another thread costs more than the second thread gains, and the
-/// kernel, the FUSE threads and other processes need cores, too.
-fn worker_threads() -> usize {
+/// Returns the number of the runtime's worker threads: one for every two CPU cores, eight at most.
+///
+/// `ebb` mostly forwards small messages. Moving a message to another thread costs more than the
+/// extra thread gains, and the kernel, the FUSE threads and other processes need cores, too.
+fn worker_thread_count() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     (cores / 2).clamp(1, 8)
 }

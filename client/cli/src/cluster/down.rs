@@ -22,18 +22,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-const POLL: Duration = Duration::from_millis(100);
-/// Timeout of one shutdown call. A call works for about a second, then reports its progress.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Timeout of one shutdown call to the metadata leader. The leader flushes for about a second, and
+/// then replies with its progress.
+const SHUTDOWN_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The shortest timeout of a shutdown call, however short `--timeout` is: the call must be able to
 /// report progress.
-const SHUTDOWN_TIMEOUT_MIN: Duration = Duration::from_secs(5);
+const SHUTDOWN_CALL_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// Timeout for the controller to stop all machines and servers.
-const STOP_TIMEOUT: Duration = Duration::from_secs(120);
+const CONTROLLER_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// `ebb down`
+/// The command-line arguments of `ebb down`.
 #[derive(Args, Debug)]
-pub(crate) struct Down {
+pub(crate) struct DownArgs {
     /// Stop at once, and keep dirty data in DIR for the next `ebb up`
     #[arg(long, conflicts_with = "abandon")]
     pub keep: bool,
@@ -48,9 +49,10 @@ pub(crate) struct Down {
     pub timeout: u64,
 }
 
-/// `ebb down`. If the cluster runs another program than this one, that program does the work,
-/// because the two may have different wire versions.
-pub(crate) async fn down_command(cli: &Target, args: &Down) -> Result<(), CliError> {
+/// Runs the command `ebb down`. If the cluster was started by another `ebb` executable, this
+/// process execs that executable, because the two may speak different versions of the wire
+/// protocol.
+pub(crate) async fn down_command(cli: &Target, args: &DownArgs) -> Result<(), CliError> {
     let local = local_layout(cli);
     let Some(program) = local.as_ref().and_then(program::of_cluster) else {
         return down(cli, args).await;
@@ -59,10 +61,10 @@ pub(crate) async fn down_command(cli: &Target, args: &Down) -> Result<(), CliErr
     Err(CliError::new(format!("cannot run the cluster's program, {}: {error}", program.display())))
 }
 
-/// Flushes everything, then stops.
-pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
+/// Stops the cluster. Unless `--keep` or `--abandon` is given, first flushes all dirty data to S3.
+pub(crate) async fn down(cli: &Target, args: &DownArgs) -> Result<(), CliError> {
     if cli.cluster.is_some() {
-        return down_remote(cli, args).await;
+        return shut_down_remote_cluster(cli, args).await;
     }
     let layout = find::layout(cli)?;
     if !layout.exists() {
@@ -89,10 +91,10 @@ pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
         kill(pid, Signal::SIGTERM)
             .map_err(|e| CliError::new(format!("cannot signal the controller: {e}")))?;
     } else {
-        shut_down(cli, args, Some(&layout.run(DOWN_FILE))).await?;
+        block_writes_and_flush(cli, args, Some(&layout.run(DOWN_FILE))).await?;
     }
     let spinner = output::spinner("stopping the servers", cli.json);
-    let deadline = Instant::now() + STOP_TIMEOUT;
+    let deadline = Instant::now() + CONTROLLER_STOP_TIMEOUT;
     let log = layout.log("controller");
     while process::running_pid(&layout, "controller") == Some(pid) {
         if Instant::now() > deadline {
@@ -101,7 +103,7 @@ pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
                 "the controller (pid {pid}) does not stop: see {log}"
             )));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     spinner.finish_and_clear();
     // Checks that the controller has cleaned up. If an `ebb up` has already started the next
@@ -139,14 +141,15 @@ pub(crate) async fn down(cli: &Target, args: &Down) -> Result<(), CliError> {
     })
 }
 
-/// Like [`down`], for a cluster whose servers are not started by a controller here.
-async fn down_remote(cli: &Target, args: &Down) -> Result<(), CliError> {
+/// Flushes and shuts down a cluster that is named by `--cluster`. No local controller manages its
+/// servers, so the operator must stop them afterwards.
+async fn shut_down_remote_cluster(cli: &Target, args: &DownArgs) -> Result<(), CliError> {
     if args.keep {
         return Err(CliError::usage(
             "--keep needs no command for this cluster: just stop the servers on their machines",
         ));
     }
-    shut_down(cli, args, None).await?;
+    block_writes_and_flush(cli, args, None).await?;
     if cli.json {
         return output::json(&serde_json::json!({ "down": false, "flushed": true }));
     }
@@ -155,16 +158,20 @@ async fn down_remote(cli: &Target, args: &Down) -> Result<(), CliError> {
     output::line(&format!("{state}; now stop the servers on their machines"))
 }
 
-/// Stops all writers, and flushes. If the flush fails or is interrupted, the writers go on. If it
-/// succeeds, this creates `down_file`, which tells a local controller to stop the servers, and then
-/// makes the shutdown final (R102).
-async fn shut_down(cli: &Target, args: &Down, down_file: Option<&Path>) -> Result<(), CliError> {
+/// Blocks all writes to the cluster, and flushes dirty data to S3. If the flush fails or is
+/// interrupted, writes are allowed again. If the flush succeeds, creates `down_file`, which tells a
+/// local controller to stop the servers, and then makes the shutdown final (R102).
+async fn block_writes_and_flush(
+    cli: &Target,
+    args: &DownArgs,
+    down_file: Option<&Path>,
+) -> Result<(), CliError> {
     end_or_refuse_jobs(cli, args).await?;
     let meta = find::meta(cli)?;
     if !args.abandon {
-        crate::files::flush::retry_refused(&meta).await?;
+        crate::files::flush::retry_changes_refused_by_s3(&meta).await?;
     }
-    // A closed terminal doesn't end the shutdown halfway.
+    // Catch SIGHUP, so that closing the terminal doesn't end the shutdown halfway.
     let _hangup = signal(SignalKind::hangup());
     let first_signal = ebb_cli::signals::stop()?;
     let interrupted = Arc::new(AtomicBool::new(false));
@@ -179,9 +186,9 @@ async fn shut_down(cli: &Target, args: &Down, down_file: Option<&Path>) -> Resul
         std::process::exit(130);
     });
     let spinner = output::spinner("flushing to S3", cli.json);
-    let flushed = flush_all(&meta, args, &interrupted, |m| spinner.set_message(m)).await;
+    let flushed = flush_until_clean(&meta, args, &interrupted, |m| spinner.set_message(m)).await;
     spinner.finish_and_clear();
-    // The file is empty, so that it can be created on a full disk.
+    // `down_file` has no content, so that it can be created even on a full disk.
     let create = |file: &Path| {
         std::fs::write(file, "").map_err(|e| CliError::new(format!("{}: {e}", file.display())))
     };
@@ -191,15 +198,16 @@ async fn shut_down(cli: &Target, args: &Down, down_file: Option<&Path>) -> Resul
         }
         return Err(error);
     }
-    let timeout = Duration::from_secs(args.timeout).max(SHUTDOWN_TIMEOUT_MIN);
+    let timeout = Duration::from_secs(args.timeout).max(SHUTDOWN_CALL_TIMEOUT_MIN);
     admin_within(&meta, AdminCall::ConfirmShutdown, timeout).await.map_err(|e| {
         CliError::unsafe_to_go_on(format!("the cluster may still run, see `ebb status`: {e}"))
     })?;
     Ok(())
 }
 
-/// The S3 errors of metadata servers and data nodes, for the message of a failure.
-async fn s3_errors(meta: &MetaClient) -> String {
+/// Returns the last S3 errors of the metadata leader and the data nodes, one on each line, to be
+/// included in an error message.
+async fn describe_s3_errors(meta: &MetaClient) -> String {
     let Ok(status) = status(meta).await else { return String::new() };
     let nodes = status.nodes.into_iter().filter_map(|n| n.s3_error);
     let mut errors: Vec<String> =
@@ -210,28 +218,29 @@ async fn s3_errors(meta: &MetaClient) -> String {
 }
 
 /// Repeats the shutdown call until nothing is dirty, or `--timeout` passes without progress.
-async fn flush_all(
+async fn flush_until_clean(
     meta: &MetaClient,
-    args: &Down,
+    args: &DownArgs,
     interrupted: &AtomicBool,
     progress: impl Fn(String),
 ) -> Result<(), CliError> {
     let timeout = Duration::from_secs(args.timeout);
-    // The first error of a series is reported: the last call has little time, so its error says
-    // less.
+    // If several calls in a row fail, the first error is reported: the last call has only a short
+    // timeout, so its error is less informative.
     let (mut fewest_remaining, mut first_error) = (u64::MAX, None);
     let mut last_progress = Instant::now();
     loop {
         let call = AdminCall::Shutdown { abandon: args.abandon };
         let call_timeout = timeout.saturating_sub(last_progress.elapsed());
-        let call_timeout = call_timeout.clamp(SHUTDOWN_TIMEOUT_MIN, SHUTDOWN_TIMEOUT);
+        let call_timeout = call_timeout.clamp(SHUTDOWN_CALL_TIMEOUT_MIN, SHUTDOWN_CALL_TIMEOUT);
         let report = match admin_within(meta, call, call_timeout).await {
             Ok(AdminReply::Flushed(report)) => {
                 first_error = None;
                 report
             }
             Ok(other) => return Err(CliError::new(format!("unexpected reply {other:?}"))),
-            // A new leader will be elected soon.
+            // The call may have failed during a leader election, so retry until `--timeout` has
+            // passed without progress.
             Err(e) if last_progress.elapsed() < timeout => {
                 tracing::debug!(error = %e, "the shutdown call failed, trying again");
                 first_error.get_or_insert(e);
@@ -244,12 +253,12 @@ async fn flush_all(
                      --steal-bucket",
                     args.timeout,
                     first_error.unwrap_or(e),
-                    s3_errors(meta).await
+                    describe_s3_errors(meta).await
                 )));
             }
         };
-        // An interrupt takes effect only between two calls: a running call could release the bucket
-        // after the writers have resumed.
+        // Ctrl-C takes effect only between two shutdown calls. A call that is still running could
+        // give up the cluster's ownership of the bucket after writes have resumed.
         if interrupted.load(Ordering::Relaxed) {
             return Err(CliError::unsafe_to_go_on("interrupted; the cluster still runs"));
         }
@@ -270,16 +279,17 @@ async fn flush_all(
                  `ebb down --abandon` drops them.",
                 report.remaining,
                 args.timeout,
-                s3_errors(meta).await,
+                describe_s3_errors(meta).await,
                 failed.join("\n")
             )));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Before a shutdown: refuses if there are jobs, or ends them with `--end-jobs`.
-async fn end_or_refuse_jobs(cli: &Target, args: &Down) -> Result<(), CliError> {
+/// Fails if the cluster has running jobs, whose files a shutdown would lose. With `--end-jobs`,
+/// ends these jobs instead.
+async fn end_or_refuse_jobs(cli: &Target, args: &DownArgs) -> Result<(), CliError> {
     // If the cluster doesn't reply now, go on: the shutdown call waits longer, and checks for jobs
     // again.
     let has_no_jobs = status(&find::meta(cli)?).await.map_or(true, |s| s.jobs.jobs == 0);

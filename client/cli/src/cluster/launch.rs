@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// How long a metadata server that starts waits for S3. After that, `ebb up` reports the error.
+/// Seconds for which a starting metadata server waits for S3 to answer. After that, `ebb up`
+/// reports the error.
 const S3_START_TIMEOUT_S: u64 = 15;
 
 /// Configuration of `ebb serve s3`.
@@ -29,12 +30,12 @@ pub(crate) struct S3Config {
     pub server: ebb_local_s3::ServerConfig,
 }
 
-/// Starts servers as processes of the running program, even if its file was moved or replaced
-/// since.
-pub(crate) struct LocalLaunch;
+/// Starts the servers of a local cluster as new processes of the running `ebb` executable, even if
+/// the executable's file has been moved or replaced.
+pub(crate) struct LocalServerLauncher;
 
-/// The bucket, as it is in the servers' configuration.
-pub(crate) fn bucket(config: &ClusterConfig) -> Result<ebb_bucket::BucketConfig, String> {
+/// Builds the bucket's section of a server's configuration from the cluster's configuration.
+pub(crate) fn bucket_config(config: &ClusterConfig) -> Result<ebb_bucket::BucketConfig, String> {
     let defaults = ebb_bucket::BucketConfig::from_url(&config.bucket)
         .ok_or_else(|| format!("{:?} is not s3://BUCKET[/PREFIX]", config.bucket))?;
     let NewObjects { sse, sse_kms_key_id, storage_class } = config.new_objects.clone();
@@ -60,7 +61,7 @@ pub(crate) fn bucket(config: &ClusterConfig) -> Result<ebb_bucket::BucketConfig,
     })
 }
 
-impl Launch for LocalLaunch {
+impl Launch for LocalServerLauncher {
     fn command(
         &self,
         role: &Role,
@@ -71,10 +72,12 @@ impl Launch for LocalLaunch {
         let bad = |reason: String| ControllerError::BadConfig { path: file.clone(), reason };
         let ready = layout.run(&format!("{}.ready", role.name()));
         let (subcommand, text) = match role {
-            Role::S3 => ("s3", s3_config(layout, config, ready).map_err(bad)?),
-            Role::Meta(id) => ("meta", meta_config(*id, layout, config, ready).map_err(bad)?),
-            Role::Data(name) => ("data", data_config(name, layout, config, ready).map_err(bad)?),
-            Role::Gateway => ("gateway", gateway_config(layout, config, ready).map_err(bad)?),
+            Role::S3 => ("s3", s3_config_toml(layout, config, ready).map_err(bad)?),
+            Role::Meta(id) => ("meta", meta_config_toml(*id, layout, config, ready).map_err(bad)?),
+            Role::Data(name) => {
+                ("data", data_node_config_toml(name, layout, config, ready).map_err(bad)?)
+            }
+            Role::Gateway => ("gateway", gateway_config_toml(layout, config, ready).map_err(bad)?),
         };
         write_atomically(&file, text.as_bytes())?;
         Ok(CommandSpec {
@@ -87,11 +90,15 @@ impl Launch for LocalLaunch {
 
 /// The address for a server's metrics. The system chooses the port, and the server's ready file
 /// names it.
-fn metrics(config: &ClusterConfig) -> Option<SocketAddr> {
+fn server_metrics_address(config: &ClusterConfig) -> Option<SocketAddr> {
     Some(SocketAddr::new(config.metrics_address()?.ip(), 0))
 }
 
-fn s3_config(layout: &Layout, config: &ClusterConfig, ready: PathBuf) -> Result<String, String> {
+fn s3_config_toml(
+    layout: &Layout,
+    config: &ClusterConfig,
+    ready: PathBuf,
+) -> Result<String, String> {
     let listen = format!("{}:{}", config.host, config.s3_port);
     let name = ebb_bucket::BucketConfig::from_url(&config.bucket).map(|b| b.bucket);
     let server = ebb_local_s3::ServerConfig {
@@ -101,11 +108,15 @@ fn s3_config(layout: &Layout, config: &ClusterConfig, ready: PathBuf) -> Result<
         secret_key: config.embedded_secret_key.clone(),
         buckets: name.into_iter().collect(),
     };
-    toml::to_string(&S3Config { ready_file: Some(ready), metrics: metrics(config), server })
-        .map_err(|e| e.to_string())
+    toml::to_string(&S3Config {
+        ready_file: Some(ready),
+        metrics: server_metrics_address(config),
+        server,
+    })
+    .map_err(|e| e.to_string())
 }
 
-fn gateway_config(
+fn gateway_config_toml(
     layout: &Layout,
     config: &ClusterConfig,
     ready: PathBuf,
@@ -120,17 +131,18 @@ fn gateway_config(
         page,
         page_hosts,
         ready_file,
-        metrics: metrics(config),
+        metrics: server_metrics_address(config),
         ..defaults
     })
     .map_err(|e| e.to_string())
 }
 
-/// How long after a lost reply the embedded S3 server may still carry the request out. If the
-/// server is stopped for longer (SIGSTOP, a stalled disk), this assumption may fail.
+/// Milliseconds after a lost reply during which the embedded S3 server is assumed to still carry
+/// out the request. The assumption fails if that server is paused for longer (SIGSTOP, a stalled
+/// disk).
 const EMBEDDED_REQUEST_VALID_MS: u64 = 15_000;
 
-fn meta_config(
+fn meta_config_toml(
     id: u64,
     layout: &Layout,
     config: &ClusterConfig,
@@ -144,7 +156,7 @@ fn meta_config(
         format!("{}:{}", config.host, voter.port),
         config.cluster.0,
         layout.key(),
-        bucket(config)?,
+        bucket_config(config)?,
     );
     meta.node_id = id;
     meta.join = voter.join;
@@ -152,7 +164,7 @@ fn meta_config(
         let address = |port| format!("{}:{port}", config.host);
         meta.members = voters.iter().map(|v| (v.id.to_string(), address(v.port))).collect();
     }
-    meta.metrics = metrics(config);
+    meta.metrics = server_metrics_address(config);
     meta.ready_file = Some(ready);
     meta.s3_start_timeout_s = S3_START_TIMEOUT_S;
     meta.steal_bucket = config.steal_bucket;
@@ -166,14 +178,14 @@ fn meta_config(
     meta.timings.flush_after_ms = config.tuning.flush_after_ms;
     meta.timings.flush_after_max_ms = config.tuning.flush_after_max_ms;
     if config.embedded_s3 {
-        // Nothing between the cluster and its embedded server delays requests. So the server
-        // carries out a request soon after its connection broke, or never.
+        // No proxy or network delays requests to the embedded S3 server, so that server carries out
+        // a request soon after its connection broke, or never. A short limit is therefore enough.
         meta.timings.request_valid_ms = EMBEDDED_REQUEST_VALID_MS;
     }
     toml::to_string(&meta).map_err(|e| e.to_string())
 }
 
-fn data_config(
+fn data_node_config_toml(
     name: &str,
     layout: &Layout,
     config: &ClusterConfig,
@@ -205,10 +217,10 @@ fn data_config(
         scrub_rest_s: ebb_dataplane::config::SCRUB_REST_S,
         encrypt: true,
         name: Some(name.to_owned()),
-        // The node needs no time to hand its groups over: the controller stops it only after its
-        // drain, or together with all other nodes.
+        // A stopping data node needs no time to pass its placement groups to other nodes: the
+        // controller stops a node only after draining it, or together with all other nodes.
         hand_over_s: 0,
-        metrics: metrics(config),
+        metrics: server_metrics_address(config),
         ready_file: Some(ready),
     };
     toml::to_string(&node).map_err(|e| e.to_string())

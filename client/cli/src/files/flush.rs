@@ -1,6 +1,6 @@
 //! `ebb flush`, `revert`, `evict` and `warm`: move a subtree's data between the cache and S3.
 
-use super::session::subtrees;
+use super::session::resolve_subtree_roots;
 use clap::Args;
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::{CliError, DENIED};
@@ -14,14 +14,16 @@ use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
-/// Timeout of a call for a whole tree. The server replies when it is done.
-const TREE_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Timeout of a flush that makes progress.
+/// Timeout of a call that works on a whole directory tree. It is long, because the metadata leader
+/// replies only when the work is done.
+const SUBTREE_CALL_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Timeout of the flush call itself. It is very long, because a flush that stalls is detected
+/// separately, by `--timeout`.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 /// How often `ebb flush --wait` polls the progress.
-const PROGRESS_EVERY: Duration = Duration::from_secs(1);
+const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// `ebb flush`
+/// The command-line arguments of `ebb flush`.
 #[derive(Args, Debug)]
 pub(crate) struct FlushArgs {
     /// Only files below this path
@@ -37,30 +39,31 @@ pub(crate) struct FlushArgs {
 
 /// The argument of `ebb evict` and `ebb warm`.
 #[derive(Args, Debug)]
-pub(crate) struct OnePath {
+pub(crate) struct SinglePathArg {
     /// Path in the file system
     pub path: String,
 }
 
-/// `ebb flush`
+/// Runs the command `ebb flush`.
 pub(crate) async fn flush(cli: &Target, args: &FlushArgs) -> Result<(), CliError> {
-    let subtrees = subtrees(cli, &args.path).await?;
+    let subtrees = resolve_subtree_roots(cli, &args.path).await?;
     let meta = find::meta(cli)?;
     let spinner = output::spinner("flushing to S3", cli.json || !args.wait);
     let timeout = Duration::from_secs(args.timeout);
-    let old_conflicts = conflicts(&meta).await;
+    let old_conflicts = fetch_bucket_conflicts(&meta).await;
     let report = tokio::select! {
         report = flush_subtrees(&meta, &subtrees, args.wait) => report,
-        error = until_stalled(&meta, timeout, |text| spinner.set_message(text)) => Err(error),
+        error = show_progress_until_stalled(&meta, timeout, |text| spinner.set_message(text)) => Err(error),
     };
     spinner.finish_and_clear();
     let report = report?;
-    let mut new_conflicts = conflicts(&meta).await;
+    let mut new_conflicts = fetch_bucket_conflicts(&meta).await;
     new_conflicts.retain(|conflict| !old_conflicts.contains(conflict));
-    print_flush(cli, args, &report, &new_conflicts)
+    print_flush_report(cli, args, &report, &new_conflicts)
 }
 
-/// Flushes each subtree, and returns the sum of the reports.
+/// Flushes the dirty files below each inode in `subtrees` to S3, and returns the sum of the
+/// leader's reports.
 pub(crate) async fn flush_subtrees(
     meta: &MetaClient,
     subtrees: &[InodeId],
@@ -69,8 +72,9 @@ pub(crate) async fn flush_subtrees(
     let mut sum = FlushReport::default();
     for &inode in subtrees {
         let call = Request::Admin(AdminCall::Flush { inode, wait });
-        match report_of(meta.call(&call, FLUSH_TIMEOUT).await?) {
-            // The token may only read this volume. The other volumes are still flushed.
+        match flush_report_from_reply(meta.call(&call, FLUSH_TIMEOUT).await?) {
+            // Skip a volume that the user's token may only read, so that the user's other volumes
+            // are still flushed.
             Err(e) if e.code() == DENIED && subtrees.len() > 1 => {}
             report => sum.add(report?),
         }
@@ -78,12 +82,13 @@ pub(crate) async fn flush_subtrees(
     Ok(sum)
 }
 
-/// The last conflicts with other writers of the bucket.
-async fn conflicts(meta: &MetaClient) -> Vec<Conflict> {
+/// Returns the recent conflicts between this cluster and other writers of the S3 bucket, from the
+/// cluster's status.
+async fn fetch_bucket_conflicts(meta: &MetaClient) -> Vec<Conflict> {
     status_within(meta, STATUS_TIMEOUT).await.map_or(Vec::new(), |s| s.unstored.conflicts)
 }
 
-fn report_of(reply: Response) -> Result<FlushReport, CliError> {
+fn flush_report_from_reply(reply: Response) -> Result<FlushReport, CliError> {
     match reply {
         Response::Admin(Ok(AdminReply::Flushed(report))) => Ok(report),
         Response::Admin(Err(e)) => Err(e.into()),
@@ -93,16 +98,21 @@ fn report_of(reply: Response) -> Result<FlushReport, CliError> {
 
 /// Polls and shows the progress of the flush. Returns an error when there was no progress for
 /// `timeout`.
-async fn until_stalled(meta: &MetaClient, timeout: Duration, show: impl Fn(String)) -> CliError {
+async fn show_progress_until_stalled(
+    meta: &MetaClient,
+    timeout: Duration,
+    show: impl Fn(String),
+) -> CliError {
     const PROGRESS_COUNTERS: [&str; 4] =
         ["flushed", "upload_steps", "keys_deleted", "moves_pending"];
     let (mut last_counters, mut last_progress) = (Vec::new(), Instant::now());
     loop {
-        tokio::time::sleep(PROGRESS_EVERY).await;
+        tokio::time::sleep(PROGRESS_POLL_INTERVAL).await;
         let mut status = match status_within(meta, STATUS_TIMEOUT).await.map_err(CliError::from) {
             Ok(status) => status,
-            // A user's token may not read the status, so no timeout applies here. The leader itself
-            // gives the flush up if S3 takes nothing.
+            // A user's token may not read the cluster's status, so progress can't be watched here:
+            // wait without a timeout. The metadata leader itself fails the flush if S3 accepts no
+            // writes.
             Err(e) if e.code() == DENIED => std::future::pending().await,
             Err(e) if last_progress.elapsed() >= timeout => return e,
             Err(_) => continue,
@@ -132,7 +142,7 @@ async fn until_stalled(meta: &MetaClient, timeout: Duration, show: impl Fn(Strin
     }
 }
 
-fn print_flush(
+fn print_flush_report(
     cli: &Target,
     args: &FlushArgs,
     report: &FlushReport,
@@ -174,14 +184,14 @@ fn print_flush(
 }
 
 /// Retries the changes that S3 has refused, and fails if S3 still refuses them. `ebb down` calls
-/// this before it stops all writers.
-pub(crate) async fn retry_refused(meta: &MetaClient) -> Result<(), CliError> {
+/// this function before blocking writes to the cluster.
+pub(crate) async fn retry_changes_refused_by_s3(meta: &MetaClient) -> Result<(), CliError> {
     let status = status_within(meta, STATUS_TIMEOUT).await;
     if !status.is_ok_and(|s| s.unstored.is_refused) {
         return Ok(());
     }
     let call = Request::Admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true });
-    let report = report_of(meta.call(&call, TREE_TIMEOUT).await?)?;
+    let report = flush_report_from_reply(meta.call(&call, SUBTREE_CALL_TIMEOUT).await?)?;
     if report.remaining == 0 {
         return Ok(());
     }
@@ -194,10 +204,11 @@ pub(crate) async fn retry_refused(meta: &MetaClient) -> Result<(), CliError> {
     )))
 }
 
-/// `ebb revert`
+/// Runs the command `ebb revert`.
 pub(crate) async fn revert(cli: &Target) -> Result<(), CliError> {
     let call = Request::Admin(AdminCall::Revert);
-    let report = report_of(find::meta(cli)?.call(&call, TREE_TIMEOUT).await?)?;
+    let report =
+        flush_report_from_reply(find::meta(cli)?.call(&call, SUBTREE_CALL_TIMEOUT).await?)?;
     if cli.json {
         output::json(&serde_json::json!({
             "reverted": report.flushed, "remaining": report.remaining, "failed": report.failed,
@@ -220,38 +231,38 @@ pub(crate) async fn revert(cli: &Target) -> Result<(), CliError> {
     }
 }
 
-/// `ebb evict`
-pub(crate) async fn evict(cli: &Target, args: &OnePath) -> Result<(), CliError> {
-    call_for_path(cli, &args.path, |inode| AdminCall::Evict { inode }).await
+/// Runs the command `ebb evict`.
+pub(crate) async fn evict(cli: &Target, args: &SinglePathArg) -> Result<(), CliError> {
+    admin_call_for_path(cli, &args.path, |inode| AdminCall::Evict { inode }).await
 }
 
-/// `ebb warm`
-pub(crate) async fn warm(cli: &Target, args: &OnePath) -> Result<(), CliError> {
-    call_for_path(cli, &args.path, |inode| AdminCall::Warm { inode }).await?;
+/// Runs the command `ebb warm`.
+pub(crate) async fn warm(cli: &Target, args: &SinglePathArg) -> Result<(), CliError> {
+    admin_call_for_path(cli, &args.path, |inode| AdminCall::Warm { inode }).await?;
     if !cli.json {
         eprintln!("ebb: the nodes fetch it now; `ebb status` shows how far, and what S3 refuses");
     }
     Ok(())
 }
 
-async fn call_for_path(
+async fn admin_call_for_path(
     cli: &Target,
     path: &str,
     call: fn(InodeId) -> AdminCall,
 ) -> Result<(), CliError> {
-    let subtrees = subtrees(cli, path).await?;
-    call_for_subtrees(&find::meta(cli)?, &subtrees, call).await
+    let subtrees = resolve_subtree_roots(cli, path).await?;
+    admin_call_for_subtrees(&find::meta(cli)?, &subtrees, call).await
 }
 
-/// Sends a call for each subtree. If there are several subtrees, skips those that the token may
-/// only read.
-pub(crate) async fn call_for_subtrees(
+/// Sends the administrative call `call` once for each inode in `subtrees`. If there are several
+/// subtrees, skips those that the user's token may only read.
+pub(crate) async fn admin_call_for_subtrees(
     meta: &MetaClient,
     subtrees: &[InodeId],
     call: fn(InodeId) -> AdminCall,
 ) -> Result<(), CliError> {
     for &inode in subtrees {
-        match meta.call(&Request::Admin(call(inode)), TREE_TIMEOUT).await? {
+        match meta.call(&Request::Admin(call(inode)), SUBTREE_CALL_TIMEOUT).await? {
             Response::Admin(Ok(_)) => {}
             Response::Admin(Err(FsError::Denied(_))) if subtrees.len() > 1 => {}
             Response::Admin(Err(e)) => return Err(e.into()),

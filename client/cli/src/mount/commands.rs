@@ -14,15 +14,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// Timeout for a detached mount to appear.
+/// Timeout for a mount to appear in the mount table after its background process was started.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an unmount waits for the mount's queue. A change of leader takes less.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL: Duration = Duration::from_millis(20);
+/// How long `ebb umount` waits for the mount to send its queued metadata changes. The time outlasts
+/// a leader election.
+const QUEUED_CHANGES_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// `ebb mount`
+/// The command-line arguments of `ebb mount`.
 #[derive(Args, Debug)]
-pub(crate) struct Mount {
+pub(crate) struct MountArgs {
     /// Where to mount; SOURCE is HOST:PORT[,…] of metadata servers, or a local cluster's directory
     #[arg(num_args = 1..=2, required = true, value_name = "[SOURCE] DIR")]
     pub target: Vec<String>,
@@ -45,9 +46,9 @@ pub(crate) struct Mount {
     pub source: Option<String>,
 }
 
-/// `ebb umount`
+/// The command-line arguments of `ebb umount`.
 #[derive(Args, Debug)]
-pub(crate) struct Umount {
+pub(crate) struct UmountArgs {
     /// Mount point
     pub target: PathBuf,
     /// Detach the mount even if it is busy
@@ -55,17 +56,18 @@ pub(crate) struct Umount {
     pub lazy: bool,
 }
 
-/// Checks the mount point, and removes a mount whose process has died.
-pub(crate) fn prepare(dir: &Path) -> Result<PathBuf, CliError> {
+/// Checks that `dir` can be a mount point, and unmounts a stale mount there whose process has died.
+pub(crate) fn prepare_mount_point(dir: &Path) -> Result<PathBuf, CliError> {
     ebb_fuse::prepare(dir).map_err(|e| match e {
         MountError::Missing(_) | MountError::NotDirectory(_) => CliError::usage(e.to_string()),
         e => CliError::new(e.to_string()),
     })
 }
 
-/// `ebb mount`
-pub(crate) async fn mount(cli: &Target, args: &Mount) -> Result<(), CliError> {
-    // `Cli::completed` has moved a SOURCE to `--cluster` or `--dir`.
+/// Runs the command `ebb mount`.
+pub(crate) async fn mount(cli: &Target, args: &MountArgs) -> Result<(), CliError> {
+    // Only DIR is left here: `Cli::completed` has moved a SOURCE argument to `--cluster` or
+    // `--dir`.
     let [dir] = args.target.as_slice() else {
         return Err(CliError::usage("ebb mount [SOURCE] DIR"));
     };
@@ -79,9 +81,9 @@ pub(crate) async fn mount(cli: &Target, args: &Mount) -> Result<(), CliError> {
         let done = format!("{} is served by this program now", dir.display());
         return if cli.json { Ok(()) } else { output::line(&done) };
     }
-    let dir = prepare(dir)?;
-    // This call reports a wrong address or key to the user. The mount would only write it to its
-    // log.
+    let dir = prepare_mount_point(dir)?;
+    // Check the cluster's address and key now, so that the user sees the error. The background
+    // process would only write the error to its log.
     find::meta(cli)?;
     spawn_mount(cli, &dir, args.source.as_deref(), &args.options).await?;
     if !cli.json {
@@ -92,7 +94,7 @@ pub(crate) async fn mount(cli: &Target, args: &Mount) -> Result<(), CliError> {
 
 /// Mounts in a separate process, for `ebb up --mount`.
 pub(crate) async fn mount_detached(cli: &Target, dir: &Path) -> Result<(), CliError> {
-    spawn_mount(cli, &prepare(dir)?, None, &[]).await
+    spawn_mount(cli, &prepare_mount_point(dir)?, None, &[]).await
 }
 
 /// Starts `ebb mount --foreground` as a new process, and waits until the mount appears.
@@ -130,7 +132,8 @@ async fn spawn_mount(
         let file = std::path::absolute(file).ok().filter(|file| file.is_file());
         command.arg(option).arg(file.ok_or_else(|| CliError::usage(why()))?);
     }
-    // The caller's directory may be on another mount, and would keep that busy.
+    // Run the mount process in `/`: the caller's working directory may be in another mount, which
+    // could then not be unmounted. A relative SOURCE still needs the working directory.
     if source.is_none_or(|source| source.starts_with('/') || !source.contains('/')) {
         command.current_dir("/");
     }
@@ -169,7 +172,7 @@ async fn spawn_mount(
                 log_path.display()
             )));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -185,8 +188,8 @@ pub(crate) async fn local_mounts(cli: &Target) -> Vec<String> {
     mounts
 }
 
-/// `ebb umount`
-pub(crate) async fn umount(args: &Umount) -> Result<(), CliError> {
+/// Runs the command `ebb umount`.
+pub(crate) async fn umount(args: &UmountArgs) -> Result<(), CliError> {
     if !ebb_fuse::is_mounted(&args.target) {
         return Err(CliError::usage(format!("nothing is mounted on {}", args.target.display())));
     }
@@ -203,14 +206,14 @@ pub(crate) async fn umount(args: &Umount) -> Result<(), CliError> {
                 has_lost_changes = client.has_lost_changes;
                 break;
             }
-            if began.elapsed() > QUEUE_TIMEOUT {
+            if began.elapsed() > QUEUED_CHANGES_TIMEOUT {
                 return Err(CliError::unsafe_to_go_on(format!(
                     "{0} stays mounted: the cluster has not confirmed its last changes; see \
                      `ebb status`. After `ebb umount --lazy {0}` they are sent for one more hour",
                     args.target.display()
                 )));
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     unmount(&args.target, args.lazy)?;

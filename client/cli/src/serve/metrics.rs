@@ -10,11 +10,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// The pause before the controller tries a port again that is in use.
-const BIND_PAUSE: Duration = Duration::from_secs(1);
+/// Pause before the controller tries again to bind a metrics port that is in use.
+const BIND_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Serves the controller's metrics, and retries while their port is in use. The controller must run
-/// without the port, too, because nothing else restarts the servers.
+/// Serves the controller's metrics, and retries while the metrics port is in use. A busy port must
+/// not stop the controller, because nothing else restarts the servers.
 pub(crate) async fn serve_controller_metrics(layout: Layout) {
     let Some(address) = layout.load().ok().and_then(|config| config.metrics_address()) else {
         return;
@@ -26,7 +26,7 @@ pub(crate) async fn serve_controller_metrics(layout: Layout) {
             Err(error) if std::mem::take(&mut is_first) => tracing::warn!(%error, "trying again"),
             Err(_) => {}
         }
-        tokio::time::sleep(BIND_PAUSE).await;
+        tokio::time::sleep(BIND_RETRY_PAUSE).await;
     };
     monitor.watch(ControllerMetrics { layout, leader: Mutex::default() });
     std::future::pending().await
@@ -40,7 +40,8 @@ struct ControllerMetrics {
 }
 
 impl ControllerMetrics {
-    /// A client of the voters that the controller has published.
+    /// Returns a client of the metadata servers, at the addresses that the controller has last
+    /// written to the cluster's directory.
     fn leader(&self) -> Option<LeaderClient> {
         let addresses = self.layout.load_endpoints().ok()?.meta;
         let mut leader = self.leader.lock().unwrap_or_else(PoisonError::into_inner);
@@ -51,8 +52,9 @@ impl ControllerMetrics {
         leader.clone()
     }
 
-    /// The name and the port of each server that has written its ready file.
-    fn servers(&self) -> Vec<(String, SocketAddr)> {
+    /// Returns the name and the metrics address of each local server, from the `.ready` file that a
+    /// server writes once it serves.
+    fn server_metrics_addresses(&self) -> Vec<(String, SocketAddr)> {
         let files = std::fs::read_dir(self.layout.run("")).into_iter().flatten().flatten();
         let server = |file: std::fs::DirEntry| {
             let name = file.file_name().to_str()?.strip_suffix(".ready")?.to_owned();
@@ -86,8 +88,9 @@ impl MetricsSource for ControllerMetrics {
         })
     }
 
-    /// Only the controller's target has the cluster's metrics, so each series exists once. The
-    /// label `instance` is the process's name, because a server's port changes with each start.
+    /// Returns the scrape targets for Prometheus's service discovery, as JSON. Only the
+    /// controller's target includes the cluster-wide metrics, so each series exists once. The label
+    /// `instance` is the process's name, because a server's port changes with each start.
     fn targets(&self, host: Option<&str>) -> Option<String> {
         let controller = ("controller".to_owned(), self.layout.load().ok()?.metrics_address()?);
         let target = |(name, address): (String, SocketAddr)| {
@@ -99,12 +102,12 @@ impl MetricsSource for ControllerMetrics {
             let labels = serde_json::json!({ "instance": name, "__metrics_path__": path });
             serde_json::json!({ "targets": [address], "labels": labels })
         };
-        let targets = [controller].into_iter().chain(self.servers()).map(target);
+        let targets = [controller].into_iter().chain(self.server_metrics_addresses()).map(target);
         Some(targets.collect::<serde_json::Value>().to_string())
     }
 }
 
-/// The embedded S3 server, which is ready as soon as it serves.
+/// The source of the embedded S3 server's metrics. That server always reports itself as ready.
 pub(crate) struct S3Metrics(pub(crate) Arc<Replies>);
 
 impl MetricsSource for S3Metrics {

@@ -8,11 +8,11 @@ use nix::sys::stat::{Mode, umask};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
-/// Mode bits of the group and of others.
-const GROUP_AND_OTHERS: u32 = 0o077;
-/// Mode bits of others.
-const OTHERS: u32 = 0o007;
-/// First parts of the names that metadata servers and data nodes use in their directories.
+/// The Unix permission bits for a file's group and for all other users.
+const GROUP_AND_OTHERS_MODE_BITS: u32 = 0o077;
+/// The Unix permission bits for users who are neither a file's owner nor in its group.
+const OTHERS_MODE_BITS: u32 = 0o007;
+/// The prefixes of the file names that metadata servers and data nodes create in their directories.
 const SERVER_FILE_PREFIXES: &[&str] = &[
     "building.",
     "incoming.",
@@ -26,20 +26,22 @@ const SERVER_FILE_PREFIXES: &[&str] = &[
     "voter.",
 ];
 
-/// From now on only the owner can open files that this process makes.
+/// Sets the process's umask, so that only the owner can open the files that this process creates
+/// from now on.
 pub(crate) fn set_private_umask() {
-    umask(Mode::from_bits_truncate(GROUP_AND_OTHERS));
+    umask(Mode::from_bits_truncate(GROUP_AND_OTHERS_MODE_BITS));
 }
 
-/// Removes the rights of others from a directory that only Ebbtide uses. A missing directory gets
-/// the right mode from the umask when it is made.
-pub(crate) fn restrict_dir(dir: &Path) -> Result<(), CliError> {
-    clear_mode_bits(dir, GROUP_AND_OTHERS)
+/// Removes all permissions of the group and of other users from a directory that only Ebbtide uses.
+/// A missing directory is no error: the umask gives it the right mode when it is created.
+pub(crate) fn make_dir_private(dir: &Path) -> Result<(), CliError> {
+    clear_mode_bits(dir, GROUP_AND_OTHERS_MODE_BITS)
 }
 
-/// Removes the rights of others from the directory of a metadata server or a data node. If it also
-/// contains files of other programs, only Ebbtide's files in it are changed.
-pub(crate) fn restrict_server_dir(dir: &Path) -> Result<(), CliError> {
+/// Removes all permissions of the group and of other users from the directory of a metadata server
+/// or a data node. If the directory also contains files of other programs, only Ebbtide's files in
+/// it are changed.
+pub(crate) fn make_server_dir_private(dir: &Path) -> Result<(), CliError> {
     let failed = |e: std::io::Error| CliError::new(format!("{}: {e}", dir.display()));
     let entries = match std::fs::read_dir(dir) {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(()),
@@ -54,16 +56,16 @@ pub(crate) fn restrict_server_dir(dir: &Path) -> Result<(), CliError> {
             tracing::warn!(path = %path.display(), "this file is not Ebbtide's, so others may still read its directory");
             is_shared = true;
         } else if !entry.file_type().map_err(failed)?.is_symlink() {
-            clear_mode_bits(&entry.path(), GROUP_AND_OTHERS)?;
+            clear_mode_bits(&entry.path(), GROUP_AND_OTHERS_MODE_BITS)?;
         }
     }
-    if is_shared { Ok(()) } else { restrict_dir(dir) }
+    if is_shared { Ok(()) } else { make_dir_private(dir) }
 }
 
-/// Removes the rights of others from a file with a secret that the user wrote for a server. Its
-/// group may keep its rights.
-pub(crate) fn restrict_secret(file: &Path) -> Result<(), CliError> {
-    clear_mode_bits(file, OTHERS)
+/// Removes the permissions of other users from a key file or a configuration file that the operator
+/// wrote for a server. The file's group keeps its permissions.
+pub(crate) fn hide_secret_file_from_others(file: &Path) -> Result<(), CliError> {
+    clear_mode_bits(file, OTHERS_MODE_BITS)
 }
 
 fn clear_mode_bits(path: &Path, bits: u32) -> Result<(), CliError> {
@@ -75,10 +77,11 @@ fn clear_mode_bits(path: &Path, bits: u32) -> Result<(), CliError> {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode & !bits))
     };
     match change() {
-        // The file isn't made yet, or was a temporary file of a server that is just ending.
+        // A missing file is no error: it isn't created yet, or was a temporary file of a server
+        // that is just exiting.
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        // The file may be a Secret of Kubernetes, or the root of a volume. Only its owner could
-        // change its mode.
+        // Only warn if the mode can't be changed. The path may be a Kubernetes Secret, or the top
+        // directory of a mounted volume, which belongs to another user.
         Err(e) if path.exists() => {
             let path = path.display();
             tracing::warn!(error = %e, "other users can read {path}, and its mode can't be changed");
@@ -112,9 +115,9 @@ mod tests {
         let (own, shared) = (dir.path().join("own"), dir.path().join("shared"));
         let ours = [make(&own, "shard-0.ebb"), make(&shared, "shard-0.ebb")];
         let theirs = make(&shared, "thesis.tex");
-        restrict_server_dir(&own).expect("closed");
-        restrict_server_dir(&shared).expect("closed");
-        restrict_server_dir(&dir.path().join("missing")).expect("nothing to close");
+        make_server_dir_private(&own).expect("closed");
+        make_server_dir_private(&shared).expect("closed");
+        make_server_dir_private(&dir.path().join("missing")).expect("nothing to close");
         assert_eq!(ours.each_ref().map(|f| mode(f)), [0o600, 0o600]);
         assert_eq!((mode(&own), mode(&shared), mode(&theirs)), (0o700, 0o755, 0o644));
     }
@@ -125,7 +128,7 @@ mod tests {
         let key = dir.path().join("key");
         std::fs::write(&key, "").expect("written");
         std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o644)).expect("opened");
-        restrict_secret(&key).expect("closed");
+        hide_secret_file_from_others(&key).expect("closed");
         assert_eq!(mode(&key), 0o640);
     }
 }

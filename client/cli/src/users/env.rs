@@ -1,5 +1,5 @@
-//! `ebb env`: the variables by which S3 tools find the gateway, or the bucket itself. And
-//! `ebb login`, which gets a token from a gateway.
+//! `ebb env` prints the environment variables with which S3 tools reach the gateway, or the bucket
+//! itself. `ebb login` gets a token from a gateway.
 
 use clap::Args;
 use ebb_cli::exit::CliError;
@@ -10,9 +10,9 @@ use ebb_controller::layout::write_atomically;
 use ebb_gateway::S3Key;
 use std::path::PathBuf;
 
-/// `ebb env`
+/// The command-line arguments of `ebb env`.
 #[derive(Args, Debug)]
-pub(crate) struct Env {
+pub(crate) struct EnvArgs {
     /// Print the variables of the bucket itself, which gets each change only at its flush
     #[arg(long)]
     bucket: bool,
@@ -21,9 +21,9 @@ pub(crate) struct Env {
     gateway: Option<String>,
 }
 
-/// `ebb login`
+/// The command-line arguments of `ebb login`.
 #[derive(Args, Debug)]
-pub(crate) struct Login {
+pub(crate) struct LoginArgs {
     /// A gateway that trusts the provider
     #[arg(long, env = "EBB_GATEWAY", value_name = "URL")]
     gateway: String,
@@ -32,13 +32,17 @@ pub(crate) struct Login {
     jwt_file: PathBuf,
 }
 
-type Variables = Vec<(&'static str, String)>;
+type EnvVariables = Vec<(&'static str, String)>;
 
-/// `ebb env`
-pub(crate) fn env(cli: &Target, args: &Env) -> Result<(), CliError> {
+/// Runs the command `ebb env`.
+pub(crate) fn env(cli: &Target, args: &EnvArgs) -> Result<(), CliError> {
     let url = args.gateway.as_deref();
     let layout = find::layout(cli)?;
-    let vars = if args.bucket { bucket(&layout)? } else { gateway(cli, &layout, url)? };
+    let vars = if args.bucket {
+        bucket_variables(&layout)?
+    } else {
+        gateway_variables(cli, &layout, url)?
+    };
     if cli.json {
         let map: serde_json::Map<String, serde_json::Value> =
             vars.into_iter().map(|(k, v)| (k.to_owned(), v.into())).collect();
@@ -50,29 +54,33 @@ pub(crate) fn env(cli: &Target, args: &Env) -> Result<(), CliError> {
     Ok(())
 }
 
-fn endpoint(url: String) -> Variables {
+fn endpoint_variables(url: String) -> EnvVariables {
     // s5cmd reads S3_ENDPOINT_URL.
     vec![("AWS_ENDPOINT_URL", url.clone()), ("S3_ENDPOINT_URL", url)]
 }
 
-fn credentials(key: S3Key) -> Variables {
+fn credential_variables(key: S3Key) -> EnvVariables {
     let region = ("AWS_REGION", "us-east-1".into());
     vec![("AWS_ACCESS_KEY_ID", key.access), ("AWS_SECRET_ACCESS_KEY", key.secret), region]
 }
 
-fn bucket(layout: &Layout) -> Result<Variables, CliError> {
+fn bucket_variables(layout: &Layout) -> Result<EnvVariables, CliError> {
     let config = layout.load()?;
     if !config.embedded_s3 {
-        return Ok(config.endpoint.map(endpoint).unwrap_or_default());
+        return Ok(config.endpoint.map(endpoint_variables).unwrap_or_default());
     }
     let url = layout.load_endpoints().ok().and_then(|e| e.s3);
     let url =
         url.ok_or_else(|| CliError::no_cluster("the embedded S3 server is not running: `ebb up`"))?;
     let key = S3Key { access: config.embedded_access_key, secret: config.embedded_secret_key };
-    Ok([endpoint(url), credentials(key)].concat())
+    Ok([endpoint_variables(url), credential_variables(key)].concat())
 }
 
-fn gateway(cli: &Target, layout: &Layout, url: Option<&str>) -> Result<Variables, CliError> {
+fn gateway_variables(
+    cli: &Target,
+    layout: &Layout,
+    url: Option<&str>,
+) -> Result<EnvVariables, CliError> {
     let url = match url {
         Some(url) => url.trim_end_matches('/').to_owned(),
         None if cli.cluster.is_none() => format!("http://{}", find::gateway(layout)?),
@@ -88,29 +96,31 @@ fn gateway(cli: &Target, layout: &Layout, url: Option<&str>) -> Result<Variables
     else {
         return Err(CliError::usage("--gateway is http://HOST:PORT or https://HOST:PORT"));
     };
-    // DuckDB puts the bucket in front of the host's name, and no variable changes that. So it needs
-    // a name, not an IP address.
+    // Give DuckDB `localhost` instead of 127.0.0.1: DuckDB prepends the bucket to the host name
+    // (virtual-hosted style), which fails for an IP address, and no variable changes that.
     let duckdb_endpoint =
         host.strip_prefix("127.0.0.1:").map_or(host.into(), |port| format!("localhost:{port}"));
     let tool_variables = [
         ("AWS_DEFAULT_REGION", "us-east-1"),
-        // For the crate object_store, and so for polars and obstore.
+        // The crate object_store, which polars and obstore use, refuses plain HTTP without this
+        // variable.
         ("AWS_ALLOW_HTTP", "true"),
         ("DUCKDB_S3_ENDPOINT", &duckdb_endpoint),
         ("DUCKDB_S3_USE_SSL", if scheme == "http" { "false" } else { "true" }),
-        // The remote `ebb:` of rclone.
+        // These variables define an rclone remote with the name `ebb:`.
         ("RCLONE_CONFIG_EBB_TYPE", "s3"),
         ("RCLONE_CONFIG_EBB_PROVIDER", "Other"),
         ("RCLONE_CONFIG_EBB_ENV_AUTH", "true"),
         ("RCLONE_CONFIG_EBB_ENDPOINT", &url),
     ];
     let tool_variables = tool_variables.map(|(name, value)| (name, value.to_owned())).to_vec();
-    Ok([endpoint(url), credentials(find::s3_key(cli, layout)?), tool_variables].concat())
+    Ok([endpoint_variables(url), credential_variables(find::s3_key(cli, layout)?), tool_variables]
+        .concat())
 }
 
-/// `ebb login`
-pub(crate) async fn login(cli: &Target, args: &Login) -> Result<(), CliError> {
-    let Login { gateway: url, jwt_file } = args;
+/// Runs the command `ebb login`.
+pub(crate) async fn login(cli: &Target, args: &LoginArgs) -> Result<(), CliError> {
+    let LoginArgs { gateway: url, jwt_file } = args;
     let file = cli.token_file.as_ref().and_then(|file| std::path::absolute(file).ok());
     let file = file.ok_or_else(|| {
         CliError::usage("say where the token goes: --token-file, or EBB_TOKEN_FILE")

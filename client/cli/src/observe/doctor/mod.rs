@@ -20,12 +20,12 @@ use ebb_controller::process;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
-/// The configuration files of docs/run/OPERATIONS.md.
-const DEFAULT_FILES: [&str; 2] = ["/etc/ebb/meta.toml", "/etc/ebb/data.toml"];
+/// The default paths of the servers' configuration files (docs/run/OPERATIONS.md).
+const DEFAULT_CONFIG_FILES: [&str; 2] = ["/etc/ebb/meta.toml", "/etc/ebb/data.toml"];
 
-/// `ebb doctor`
+/// The command-line arguments of `ebb doctor`.
 #[derive(Args, Debug)]
-pub(crate) struct Doctor {
+pub(crate) struct DoctorArgs {
     /// Check this bucket, with the AWS_* environment; default: the cluster's
     #[arg(long, value_name = "s3://BUCKET[/PREFIX]")]
     bucket: Option<String>,
@@ -49,7 +49,7 @@ enum Level {
     Ok,
     /// Ebbtide works, but worse, or only in part.
     Warning,
-    /// Ebbtide doesn't work, or data waits.
+    /// Ebbtide doesn't work, or dirty data can't reach S3.
     Error,
 }
 
@@ -59,7 +59,7 @@ struct Finding {
     check: &'static str,
     level: Level,
     found: String,
-    /// What to do; empty for [`Level::Ok`].
+    /// Advice on how to fix the problem; empty for [`Level::Ok`].
     advice: String,
 }
 
@@ -97,7 +97,8 @@ impl Findings {
     }
 }
 
-/// The parts of a cluster that are on this machine, or that its settings name.
+/// The directories, ports, bucket and servers that `ebb doctor` checks, as found in the
+/// configuration files on this machine.
 #[derive(Default)]
 struct Installation {
     /// Directories for data or metadata. They need not exist yet.
@@ -105,68 +106,77 @@ struct Installation {
     /// Addresses on which a server will listen, and doesn't yet.
     ports: Vec<String>,
     bucket: Option<BucketConfig>,
-    /// Why the bucket isn't checked from here.
-    why_no_bucket: &'static str,
-    /// Files with settings.
-    settings: Vec<PathBuf>,
+    /// The reason to show if `bucket` is `None`, and the bucket is therefore not checked.
+    bucket_skip_reason: &'static str,
+    /// The paths of the configuration files that were found.
+    config_files: Vec<PathBuf>,
     /// Files with the cluster's key.
     key_files: Vec<PathBuf>,
-    /// The metadata servers that a server's file names.
+    /// The addresses of the metadata servers, from the servers' configuration files.
     meta: Vec<String>,
     /// Whether a cluster is expected to answer.
-    is_running: bool,
+    is_cluster_running: bool,
     /// The directory of a cluster that has stopped, and still has its metadata.
-    stopped: Option<PathBuf>,
+    stopped_cluster_dir: Option<PathBuf>,
 }
 
 impl Installation {
-    fn find(cli: &Target, args: &Doctor, findings: &mut Findings) -> Result<Self, CliError> {
-        let why_no_bucket = "none is known here; --bucket checks one";
-        let mut found =
-            Self { why_no_bucket, is_running: cli.cluster.is_some(), ..Self::default() };
+    fn find(cli: &Target, args: &DoctorArgs, findings: &mut Findings) -> Result<Self, CliError> {
+        let bucket_skip_reason = "none is known here; --bucket checks one";
+        let mut found = Self {
+            bucket_skip_reason,
+            is_cluster_running: cli.cluster.is_some(),
+            ..Self::default()
+        };
         found.key_files.extend(cli.key_file.clone());
         let layout = find::layout(cli)?;
         let is_local = cli.cluster.is_none() && args.config.is_empty() && layout.exists();
         let mut dirs = vec![layout.dir().to_owned()];
         let default_files =
-            DEFAULT_FILES.map(PathBuf::from).into_iter().filter(|file| file.exists());
+            DEFAULT_CONFIG_FILES.map(PathBuf::from).into_iter().filter(|file| file.exists());
         let default_files = default_files.filter(|_| !is_local && args.config.is_empty());
         for file in default_files.chain(args.config.iter().cloned()) {
-            if let Err(why) = found.add_server(&file) {
+            if let Err(why) = found.add_server_config_file(&file) {
                 let advice =
                     "give a server's file (docs/run/OPERATIONS.md) that this user may read";
                 findings.error("settings", format!("{}: {why}", file.display()), advice);
             }
-            found.settings.push(file);
+            found.config_files.push(file);
         }
         if is_local {
-            found.settings.push(layout.config());
+            found.config_files.push(layout.config());
             found.key_files.push(layout.key());
             match layout.load() {
                 Ok(config) => {
-                    // Each of these may be a link to another disk.
+                    // Check each server's directory separately, because each may be a symbolic link
+                    // to another disk.
                     dirs.extend(config.voters().iter().map(|voter| layout.meta(voter.id)));
                     dirs.extend([layout.nodes(), layout.s3()]);
                     let mut servers = config.voters().into_iter();
                     let name = ebb_controller::voters::process_name;
-                    found.is_running = process::running_pid(&layout, "controller").is_some()
+                    found.is_cluster_running = process::running_pid(&layout, "controller")
+                        .is_some()
                         || servers
                             .any(|voter| process::running_pid(&layout, &name(voter.id)).is_some());
-                    if !found.is_running {
-                        found.stopped = layout.has_metadata().then(|| layout.dir().to_owned());
+                    if !found.is_cluster_running {
+                        found.stopped_cluster_dir =
+                            layout.has_metadata().then(|| layout.dir().to_owned());
                         found.ports = config.meta_addresses();
                         let gateway = config.tuning.gateway_address(config.gateway_port);
                         let page = config.tuning.page_address(config.page_port);
-                        // Unless the settings name a port for metrics, `ebb up` finds a free one.
+                        // Check the metrics port only if the settings name one. Otherwise `ebb up`
+                        // finds a free port.
                         let http_addresses = [gateway, page, config.tuning.metrics.parse().ok()];
                         found
                             .ports
                             .extend(http_addresses.iter().flatten().map(ToString::to_string));
                         found.ports.push(format!("{}:{}", config.host, config.s3_port));
                     }
-                    match config.embedded_s3 && !found.is_running {
-                        true => found.why_no_bucket = "the embedded S3 server starts with `ebb up`",
-                        false => found.bucket = crate::cluster::launch::bucket(&config).ok(),
+                    match config.embedded_s3 && !found.is_cluster_running {
+                        true => {
+                            found.bucket_skip_reason = "the embedded S3 server starts with `ebb up`"
+                        }
+                        false => found.bucket = crate::cluster::launch::bucket_config(&config).ok(),
                     }
                 }
                 Err(e) => findings.error("settings", e, "correct the file (docs/run/CONFIG.md)"),
@@ -175,9 +185,9 @@ impl Installation {
         if found.meta.is_empty() && cli.cluster.is_none() {
             match layout.config().try_exists() {
                 Ok(_) => found.dirs.extend(dirs),
-                // The directory can't be read, so it may have another user's cluster. The check of
-                // the cluster then says what to do.
-                Err(_) => found.is_running = true,
+                // The cluster directory can't be read, so it may belong to another user's cluster.
+                // Assume that this cluster runs: the check of the cluster then gives advice.
+                Err(_) => found.is_cluster_running = true,
             }
         }
         if let Some(url) = &args.bucket {
@@ -189,10 +199,12 @@ impl Installation {
         Ok(found)
     }
 
-    /// Reads the file of a metadata server, a data node or a gateway.
-    fn add_server(&mut self, file: &Path) -> Result<(), String> {
+    /// Reads the configuration file of a metadata server, a data node or a gateway, and adds that
+    /// server's directory, ports and key file to the things to check.
+    fn add_server_config_file(&mut self, file: &Path) -> Result<(), String> {
         let text = std::fs::read_to_string(file).map_err(|e| e.to_string())?;
-        // The whole error would quote the line, which may have a secret.
+        // Report only the TOML error's message. The full error quotes the faulty line, which may
+        // contain a secret.
         let message_only = |e: toml::de::Error| e.message().to_owned();
         let table: toml::Table = toml::from_str(&text).map_err(message_only)?;
         if !table.contains_key("key_file") {
@@ -216,17 +228,18 @@ impl Installation {
             node.check().map_err(|e| e.to_string())?;
             self.ports.extend(node.ports.iter().map(|port| format!("{}:{port}", node.listen)));
             self.meta.extend(node.meta);
-            // The directory of a memory node is meant to be in memory.
+            // Skip the disk check for a memory node (a data node without a disk), whose directory
+            // is in memory on purpose.
             self.dirs.extend((!node.memory).then_some(node.dir));
             self.key_files.push(node.key_file);
         }
-        self.is_running = true;
+        self.is_cluster_running = true;
         Ok(())
     }
 }
 
-/// `ebb doctor`. Exits with 1 if a finding is an error.
-pub(crate) async fn doctor(cli: &Target, args: &Doctor) -> Result<(), CliError> {
+/// Runs the command `ebb doctor`. Exits with 1 if any check has found an error.
+pub(crate) async fn doctor(cli: &Target, args: &DoctorArgs) -> Result<(), CliError> {
     let mut findings = Findings::default();
     let installation = Installation::find(cli, args, &mut findings)?;
     let spinner = output::spinner("checking", cli.json);
@@ -238,15 +251,15 @@ pub(crate) async fn doctor(cli: &Target, args: &Doctor) -> Result<(), CliError> 
         Box::pin(cluster::check_bucket(&installation, &mut bucket_findings))
     );
     if !has_credentials && status.is_some() && args.bucket.is_none() {
-        // The servers have credentials of their own, and the status reports the errors that S3
-        // gives them.
+        // This shell lacks S3 credentials, which is no fault: the running servers have their own,
+        // and the cluster's status reports their S3 errors. So drop the findings about the bucket.
         bucket_findings.0.clear();
         bucket_findings
             .ok("bucket", "not checked from here: this shell lacks the servers' credentials");
     }
     findings.0.extend(machine.await.map_err(|e| CliError::new(e.to_string()))?.0);
     if status.is_none() {
-        machine::check_ports(&installation, &mut findings);
+        machine::check_ports_are_free(&installation, &mut findings);
     }
     findings.0.extend(bucket_findings.0);
     let is_new = |new: &Finding| !findings.0.iter().any(|old| old.found == new.found);

@@ -1,8 +1,9 @@
-//! The file browser: one page of a directory, where each file's data is, and flush, warm and evict.
+//! The back end of the web page's file browser: lists a directory page by page, says whether each
+//! file is dirty, cached or only in S3, and runs flush, warm and evict.
 
-use super::{TIMEOUT, Watcher, count, query};
+use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, count, query};
 use crate::files::commands::file_json;
-use crate::files::flush::{call_for_subtrees, flush_subtrees};
+use crate::files::flush::{admin_call_for_subtrees, flush_subtrees};
 use ebb_cli::admin::unexpected;
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
@@ -15,16 +16,17 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
 use std::time::Duration;
 
-/// Names in one page of a directory.
-pub(crate) const PAGE_FILES: usize = 50;
+/// Maximum number of directory entries that the file browser gets in one page.
+pub(crate) const ENTRIES_PER_PAGE_MAX: usize = 50;
 /// How many files are queried for their state at the same time.
-const CONCURRENT_QUERIES: usize = 25;
+const CONCURRENT_FILE_QUERIES_MAX: usize = 25;
 /// Timeout of a call that may list the bucket.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
-/// The caller waits this long for an action. After that, the action goes on in the background.
-const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a web request waits for a flush, warm or evict. After that, the operation goes on in
+/// the background.
+const SUBTREE_ACTION_WAIT_MAX: Duration = Duration::from_secs(20);
 
-/// An action on a subtree.
+/// An operation that the web page can run on a directory tree.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Action {
     Flush,
@@ -32,13 +34,13 @@ pub(crate) enum Action {
     Evict,
 }
 
-/// A name in a directory.
+/// One directory entry, as the file browser shows it.
 pub(crate) struct File {
     name: String,
-    /// `None`: a synthetic directory above the token's volumes, whose attributes the leader doesn't
-    /// show.
+    /// The file's attributes. `None` for a directory above the token's volumes, whose attributes
+    /// the metadata leader hides from that user.
     attr: Option<Attr>,
-    /// `None`: a data node doesn't answer.
+    /// Number of the file's bytes that the data nodes cache. `None`: a data node didn't answer.
     cached_bytes: Option<u64>,
 }
 
@@ -48,7 +50,7 @@ impl File {
     }
 
     /// Where the file's data is: as a word for scripts, and as text for people.
-    fn state(&self) -> (&'static str, String) {
+    fn storage_state(&self) -> (&'static str, String) {
         let Some(attr) = &self.attr else { return ("none", String::new()) };
         match self.cached_bytes {
             _ if self.is_directory() => ("none", String::new()),
@@ -65,13 +67,15 @@ impl File {
         }
     }
 
-    /// A row of `ebb ls --json`, and where its data is.
+    /// Returns the file as a row of `ebb ls --json`, with added fields that say whether the file is
+    /// dirty, cached or only in S3.
     pub(crate) fn json(&self) -> Value {
         let Some(attr) = &self.attr else {
             return serde_json::json!({ "name": self.name, "kind": "directory", "state": "none" });
         };
-        let (mut row, (state, text)) = (file_json(self.name.as_bytes(), attr), self.state());
-        // JavaScript has no numbers of 64 bits.
+        let (mut row, (state, text)) =
+            (file_json(self.name.as_bytes(), attr), self.storage_state());
+        // Also send the inode id as a string, because a JavaScript number can't hold all 64 bits.
         row["id_text"] = attr.inode.0.to_string().into();
         row["cached_bytes"] = self.cached_bytes.into();
         row["state"] = state.into();
@@ -80,15 +84,16 @@ impl File {
     }
 }
 
-/// The names of a path, and the path without a slash at either end.
+/// Returns the components of `path`, and the path without a leading or trailing slash.
 fn split_path(path: &str) -> Result<(Vec<Vec<u8>>, String), CliError> {
     let names = components(path.as_bytes()).map_err(|e| CliError::usage(e.to_string()))?;
     let text = String::from_utf8_lossy(&names.join(&b'/')).into_owned();
     Ok((names, text))
 }
 
-impl Watcher {
-    /// The token's rights, if `path` is a synthetic directory above the token's volumes.
+impl ClusterWatcher {
+    /// Returns the token's rights if `path` is a directory above the token's volumes. The user may
+    /// not read such a directory, so its entries are derived from the rights.
     fn rights_if_above_volumes(&self, path: &str) -> Option<&Rights> {
         let is_above_volumes =
             |rights: &&Rights| path.is_empty() || !rights.names_in(path).is_empty();
@@ -104,9 +109,10 @@ impl Watcher {
         }
     }
 
-    /// The present state of a file. `None`: it was removed.
-    async fn file(&self, name: String, id: InodeId) -> Result<Option<File>, CliError> {
-        match query(&self.meta, Query::Held(id), TIMEOUT).await? {
+    /// Fetches a file's attributes and its number of cached bytes. Returns `None` if the file was
+    /// removed.
+    async fn fetch_file_state(&self, name: String, id: InodeId) -> Result<Option<File>, CliError> {
+        match query(&self.meta, Query::Held(id), LEADER_CALL_TIMEOUT).await? {
             Ok(QueryReply::Held(attr, cached_bytes)) => {
                 Ok(Some(File { name, attr: Some(attr), cached_bytes }))
             }
@@ -116,29 +122,31 @@ impl Watcher {
         }
     }
 
-    /// Like [`Self::file`], for several files. The results are in the same order.
+    /// Fetches the attributes and cached bytes of several files concurrently. The results are in
+    /// the order of `files`; `None` stands for a removed file.
     pub(crate) async fn files(
         &self,
         files: Vec<(String, InodeId)>,
     ) -> Result<Vec<Option<File>>, CliError> {
-        let queries: Vec<_> = files.into_iter().map(|(name, id)| self.file(name, id)).collect();
-        stream::iter(queries).buffered(CONCURRENT_QUERIES).try_collect().await
+        let queries: Vec<_> =
+            files.into_iter().map(|(name, id)| self.fetch_file_state(name, id)).collect();
+        stream::iter(queries).buffered(CONCURRENT_FILE_QUERIES_MAX).try_collect().await
     }
 
     /// One page of a directory: the names that sort after `after`. Only the last page has fewer
-    /// than [`PAGE_FILES`].
+    /// than [`ENTRIES_PER_PAGE_MAX`].
     pub(crate) async fn list(&self, path: &str, after: &str) -> Result<Vec<File>, CliError> {
         let (_, text) = split_path(path)?;
         if let Some(rights) = self.rights_if_above_volumes(&text) {
             let names = rights.names_in(&text).into_iter().filter(|name| *name > after);
             let synthetic_dir =
                 |name: &str| File { name: name.into(), attr: None, cached_bytes: None };
-            return Ok(names.take(PAGE_FILES).map(synthetic_dir).collect());
+            return Ok(names.take(ENTRIES_PER_PAGE_MAX).map(synthetic_dir).collect());
         }
         let (inode, mut after) = (self.resolve(path).await?, after.as_bytes().to_vec());
         let mut found = Vec::new();
-        while found.len() < PAGE_FILES {
-            let limit = (PAGE_FILES - found.len()) as u32;
+        while found.len() < ENTRIES_PER_PAGE_MAX {
+            let limit = (ENTRIES_PER_PAGE_MAX - found.len()) as u32;
             let page = Query::ReadNames { inode, after: after.clone(), limit };
             let (entries, end) = match query(&self.meta, page, LIST_TIMEOUT).await? {
                 Ok(QueryReply::Page { entries, end }) => (entries, end),
@@ -157,8 +165,9 @@ impl Watcher {
         Ok(found)
     }
 
-    /// The inode at a path. For a synthetic directory, the inodes of the token's volumes below it.
-    async fn subtrees(&self, path: &str) -> Result<Vec<InodeId>, CliError> {
+    /// Resolves `path` to its inode. For a directory above the token's volumes, returns the inodes
+    /// of the token's volumes below that directory instead.
+    async fn resolve_subtree_roots(&self, path: &str) -> Result<Vec<InodeId>, CliError> {
         let (_, text) = split_path(path)?;
         let Some(rights) = self.rights_if_above_volumes(&text) else {
             return Ok(vec![self.resolve(path).await?]);
@@ -172,22 +181,28 @@ impl Watcher {
 
     /// Does the same as `ebb flush --wait`, `ebb warm` or `ebb evict`. Returns a sentence about the
     /// outcome.
-    pub(crate) async fn act(&self, action: Action, path: &str) -> Result<String, CliError> {
-        let (subtrees, meta) = (self.subtrees(path).await?, self.meta.clone());
+    pub(crate) async fn run_subtree_action(
+        &self,
+        action: Action,
+        path: &str,
+    ) -> Result<String, CliError> {
+        let (subtrees, meta) = (self.resolve_subtree_roots(path).await?, self.meta.clone());
         let path = format!("/{}", split_path(path)?.1);
         let in_background = format!("{action:?} of {path} goes on in the background.");
-        // The work is a task, so that the calls for further subtrees are still sent after the
-        // timeout.
+        // Run the operation as a separate task, so that it continues with the remaining subtrees
+        // after this request has timed out.
         let permit = self.permit.clone();
         let work = tokio::spawn(async move {
             let _permit = permit;
             match action {
                 Action::Warm => {
-                    call_for_subtrees(&meta, &subtrees, |inode| AdminCall::Warm { inode }).await?;
+                    admin_call_for_subtrees(&meta, &subtrees, |inode| AdminCall::Warm { inode })
+                        .await?;
                     Ok(format!("The nodes fetch {path} from S3 now."))
                 }
                 Action::Evict => {
-                    call_for_subtrees(&meta, &subtrees, |inode| AdminCall::Evict { inode }).await?;
+                    admin_call_for_subtrees(&meta, &subtrees, |inode| AdminCall::Evict { inode })
+                        .await?;
                     Ok(format!("Evicted {path} from the cache. Dirty data stays."))
                 }
                 Action::Flush => {
@@ -203,7 +218,7 @@ impl Watcher {
                 }
             }
         });
-        match tokio::time::timeout(ACTION_TIMEOUT, work).await {
+        match tokio::time::timeout(SUBTREE_ACTION_WAIT_MAX, work).await {
             Ok(done) => done.map_err(|e| CliError::new(e.to_string()))?,
             Err(_) => Ok(in_background),
         }

@@ -8,19 +8,20 @@ use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use serde::Serialize;
 
-/// A voter that was not heard for this time causes a warning.
-const VOTER_SILENT_MS: u64 = 3_000;
-/// Only this many of the newest S3 errors are shown.
-const ERRORS_MAX: usize = 3;
-/// Older errors of S3 are not shown.
-const ERROR_AGE_MAX_MS: u64 = 3_600_000;
+/// A metadata server causes a warning if the Raft leader has not heard from it for this many
+/// milliseconds.
+const VOTER_SILENCE_WARNING_MS: u64 = 3_000;
+/// Maximum number of S3 errors that are shown, the newest first.
+const SHOWN_S3_ERRORS_MAX: usize = 3;
+/// Maximum age in milliseconds of an S3 error that is still shown.
+const S3_ERROR_AGE_MAX_MS: u64 = 3_600_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Level {
     /// S3 has everything.
     Safe,
-    /// Some data is on its way to S3, as it should be.
+    /// Some dirty data is still being flushed to S3, which is normal.
     Flushing,
     /// An operator should act, but no data is at risk.
     Warning,
@@ -36,13 +37,14 @@ pub(crate) struct S3Error {
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Safety {
+pub(crate) struct DataSafety {
     pub(crate) level: Level,
     pub(crate) headline: String,
     pub(crate) detail: String,
-    /// What the loss of one server's disk would cost now.
+    /// A sentence that says which data would be lost if one server's disk failed now.
     pub(crate) disk_loss: String,
-    /// The sum over all nodes. It counts each copy, and the files of jobs.
+    /// The bytes on all data nodes that are not in S3. The sum counts each replica, and includes
+    /// the files of jobs.
     pub(crate) dirty_bytes: u64,
     pub(crate) dirty_inodes: u64,
     pub(crate) dirty_oldest_ms: u64,
@@ -53,7 +55,7 @@ pub(crate) struct Safety {
     pub(crate) notes: Vec<String>,
 }
 
-/// The level, the headline, and the sentence below the headline.
+/// Judges how safe the data is. Returns the severity, a headline, and a sentence of detail.
 fn verdict(s: &ClusterStatus, dirty_bytes: u64) -> (Level, String, String) {
     let changes = s.dirty_inodes.max(s.pending_keys);
     let is_stuck = s.s3_failing || s.unstored.is_refused || !s.unstored.overdue.is_empty();
@@ -94,9 +96,9 @@ fn verdict(s: &ClusterStatus, dirty_bytes: u64) -> (Level, String, String) {
     }
 }
 
-impl Safety {
-    /// Adds warnings.
-    pub(crate) fn warn(&mut self, warnings: impl IntoIterator<Item = String>) {
+impl DataSafety {
+    /// Adds warnings, and raises the severity to at least [`Level::Warning`] if there are any.
+    pub(crate) fn add_warnings(&mut self, warnings: impl IntoIterator<Item = String>) {
         for warning in warnings {
             self.warnings.push(warning);
             self.level = self.level.max(Level::Warning);
@@ -105,8 +107,8 @@ impl Safety {
 
     /// Adds the facts that the leader doesn't know, if the cluster is the one on this machine:
     /// whether its controller runs, and whether the bucket is on its disk.
-    pub(crate) fn add_local_facts(&mut self, layout: Option<&Layout>) {
-        self.warn(layout.and_then(dead_controller_warning_in));
+    pub(crate) fn add_local_cluster_warnings(&mut self, layout: Option<&Layout>) {
+        self.add_warnings(layout.and_then(dead_controller_warning_in));
         self.disk_loss += &embedded_bucket_note(layout);
     }
 
@@ -117,7 +119,7 @@ impl Safety {
         let (notes, mut warnings): (Vec<_>, Vec<_>) =
             s.warnings.iter().cloned().partition(is_permanent);
         let is_silent = |v: &&VoterStatus| {
-            v.role != VoterRole::Leader && v.heard_ms.is_none_or(|ms| ms > VOTER_SILENT_MS)
+            v.role != VoterRole::Leader && v.heard_ms.is_none_or(|ms| ms > VOTER_SILENCE_WARNING_MS)
         };
         warnings.extend(voters.iter().filter(is_silent).map(
             |VoterStatus { id, address, .. }| {
@@ -131,10 +133,10 @@ impl Safety {
             .filter_map(|(server, last)| {
                 last.clone().map(|(error, age_ms)| S3Error { server, error, age_ms })
             })
-            .filter(|error| error.age_ms < ERROR_AGE_MAX_MS)
+            .filter(|error| error.age_ms < S3_ERROR_AGE_MAX_MS)
             .collect();
         s3_errors.sort_by_key(|error| error.age_ms);
-        s3_errors.truncate(ERRORS_MAX);
+        s3_errors.truncate(SHOWN_S3_ERRORS_MAX);
         Self {
             level: if warnings.is_empty() { level } else { level.max(Level::Warning) },
             headline,
