@@ -90,12 +90,13 @@ fn free_memory_bytes() -> u64 {
     let machine =
         read_number(Path::new("/proc/meminfo"), "MemAvailable:").map_or(1 << 60, |k| k << 10);
     let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    free_in_groups(Path::new("/sys/fs/cgroup"), &groups).map_or(machine, |free| free.min(machine))
+    free_bytes_in_cgroups(Path::new("/sys/fs/cgroup"), &groups)
+        .map_or(machine, |free| free.min(machine))
 }
 
 /// The smallest free memory of the cgroups in `groups` (the text of `/proc/PID/cgroup`) and their
 /// ancestors.
-fn free_in_groups(root: &Path, groups: &str) -> Option<u64> {
+fn free_bytes_in_cgroups(root: &Path, groups: &str) -> Option<u64> {
     let free = |line: &str| {
         let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
         let (root, limit, used, total) = match controllers {
@@ -158,8 +159,8 @@ mod tests {
             std::fs::create_dir_all(file.parent().expect("a parent")).expect("created");
             std::fs::write(file, text).expect("written");
         }
-        assert_eq!(free_in_groups(root.path(), "0::/a/b\n"), Some(400));
-        assert_eq!(free_in_groups(root.path(), "4:memory:/of/the/host\n0::/\n"), Some(70));
-        assert_eq!(free_in_groups(root.path(), "3:cpu:/a\n0::/\n"), None);
+        assert_eq!(free_bytes_in_cgroups(root.path(), "0::/a/b\n"), Some(400));
+        assert_eq!(free_bytes_in_cgroups(root.path(), "4:memory:/of/the/host\n0::/\n"), Some(70));
+        assert_eq!(free_bytes_in_cgroups(root.path(), "3:cpu:/a\n0::/\n"), None);
     }
 }

@@ -20,7 +20,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for stopping all machines when the cluster shuts down. `ebb down` waits longer than
 /// this.
 const STOP_ALL_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL: Duration = Duration::from_millis(50);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A warning quotes at most this many characters of a call's error.
 const ERROR_CHARS_MAX: usize = 300;
 
@@ -29,7 +29,7 @@ const ERROR_CHARS_MAX: usize = 300;
 struct RunningCall {
     call: Call,
     child: Child,
-    began: Instant,
+    started_at: Instant,
 }
 
 /// The operator's program, its running calls, and the machines that it was asked to start.
@@ -76,7 +76,7 @@ impl Exec {
     /// `EBB_CLUSTER`.
     pub fn poll_calls(&mut self, meta: &[String], now_ms: u64) -> Result<(), Error> {
         for mut running in std::mem::take(&mut self.running) {
-            let is_late = running.began.elapsed() > self.call_timeout;
+            let is_late = running.started_at.elapsed() > self.call_timeout;
             if is_late {
                 // `killpg` fails only if all processes of the group have ended.
                 let _ = killpg(Pid::from_raw(running.child.id() as i32), Signal::SIGKILL);
@@ -107,7 +107,9 @@ impl Exec {
                 continue;
             }
             match self.spawn(&call, meta) {
-                Ok(child) => self.running.push(RunningCall { call, child, began: Instant::now() }),
+                Ok(child) => {
+                    self.running.push(RunningCall { call, child, started_at: Instant::now() })
+                }
                 Err(error) => self.record_result(&call, Err(error.to_string()), now_ms),
             }
         }
@@ -117,7 +119,7 @@ impl Exec {
     fn record_result(&mut self, call: &Call, ended: Result<String, String>, now_ms: u64) {
         let Call { verb, name } = call;
         let _ = std::fs::remove_file(self.layout.run(&format!("{name}.pid")));
-        let _ = std::fs::remove_file(self.output(name));
+        let _ = std::fs::remove_file(self.stdout_path(name));
         let ended = ended.map_err(|why| why.chars().take(ERROR_CHARS_MAX).collect::<String>());
         match &ended {
             Ok(printed) => tracing::info!(?verb, name, printed, "the program of `exec` is done"),
@@ -126,13 +128,13 @@ impl Exec {
         self.machines.ended(call, ended, now_ms);
     }
 
-    fn output(&self, name: &str) -> PathBuf {
+    fn stdout_path(&self, name: &str) -> PathBuf {
         self.layout.run(&format!("{name}.out"))
     }
 
     /// The last line that a call printed.
     fn last_line(&self, call: &Call) -> String {
-        let text = std::fs::read(self.output(&call.name)).unwrap_or_default();
+        let text = std::fs::read(self.stdout_path(&call.name)).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
         text.lines().map(str::trim).rfind(|l| !l.is_empty()).unwrap_or_default().to_owned()
     }
@@ -140,7 +142,7 @@ impl Exec {
     fn spawn(&self, call: &Call, meta: &[String]) -> Result<Child, Error> {
         let Call { verb, name } = call;
         tracing::info!(?verb, name, "calling the program of `exec`");
-        let (output, log) = (self.output(name), self.layout.log(name));
+        let (output, log) = (self.stdout_path(name), self.layout.log(name));
         let stdout = File::create(&output).map_err(Error::file("write", &output))?;
         let mut options = File::options();
         let stderr = options.create(true).append(true).open(&log);
@@ -179,7 +181,7 @@ impl Exec {
         while !self.machines.names().is_empty() && Instant::now() < deadline {
             // The only possible error is that `machines.json` can't be saved. It is reported below.
             let _ = self.poll_calls(meta, started.elapsed().as_millis() as u64);
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(STOP_POLL_INTERVAL).await;
         }
         let names = self.machines.names();
         if !names.is_empty() {

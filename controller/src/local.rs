@@ -50,7 +50,7 @@ pub trait Launch: Send + Sync {
 }
 
 /// Node ids remembered for each process.
-const IDS_MAX: usize = 16;
+const REMEMBERED_NODE_IDS_MAX: usize = 16;
 /// Time that a server has to stop by itself.
 const STOP_GRACE: Duration = Duration::from_secs(10);
 
@@ -384,7 +384,7 @@ impl Record {
         if !ids.contains(&NodeId(reported.node)) {
             ids.push(NodeId(reported.node));
             // Keep only the newest ids.
-            ids.drain(..ids.len().saturating_sub(IDS_MAX));
+            ids.drain(..ids.len().saturating_sub(REMEMBERED_NODE_IDS_MAX));
             let text = serde_json::to_vec(&ids.iter().map(|id| id.0).collect::<Vec<_>>());
             let path = Self::ids_path(layout, process.name());
             write_atomically(&path, &text.unwrap_or_default())?;

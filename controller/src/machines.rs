@@ -16,24 +16,24 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use crate::plan::{Action, NodeProcess, alive, limit_starts, plan, registered};
+use crate::plan::{Action, NodeProcess, is_node_alive, limit_starts, plan, registered};
 use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState};
 use ebb_metaplane_protocol::ClusterStatus;
 use serde::{Deserialize, Serialize};
 
 /// At most this many calls run at the same time.
-const CALLS_MAX: usize = 16;
+const CONCURRENT_CALLS_MAX: usize = 16;
 /// No machine is started while this many machines can't be stopped.
-const STUCK_MAX: usize = 3;
+const UNSTOPPABLE_MACHINES_MAX: usize = 3;
 /// Timeout from the call of `start` until its node has registered.
-const ARRIVAL_MS_MAX: u64 = 600_000;
+const REGISTRATION_TIMEOUT_MS: u64 = 600_000;
 /// Backoff after the first failure. It doubles with each further failure.
 const BACKOFF_MS_MIN: u64 = 5_000;
 const BACKOFF_MS_MAX: u64 = 300_000;
 /// A node that has been cut off for this long is replaced. Most reboots take less time.
-const LOST_MS: u64 = 120_000;
+const REPLACE_SILENT_NODE_AFTER_MS: u64 = 120_000;
 /// The assumed start time of a node, until a real start has been measured.
-const START_MS: u64 = 60_000;
+const ASSUMED_NODE_START_MS: u64 = 60_000;
 
 /// The action that the program is called with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub struct Call {
 
 /// Consecutive failures of a call, and the backoff that follows from them.
 #[derive(Clone, Debug, Default)]
-struct Failures {
+struct FailureBackoff {
     count: u32,
     /// No call is made before this time.
     until_ms: u64,
@@ -63,7 +63,7 @@ struct Failures {
     why: String,
 }
 
-impl Failures {
+impl FailureBackoff {
     fn add(&mut self, why: String, now_ms: u64) {
         // Failures during a backoff are of calls that ran concurrently, and don't prolong it.
         if now_ms >= self.until_ms {
@@ -92,23 +92,23 @@ struct Machine {
     since_ms: u64,
     /// Failed calls of `stop`.
     #[serde(skip)]
-    failures: Failures,
+    failures: FailureBackoff,
 }
 
 impl Machine {
     /// The data node that is alive at the machine's address.
-    fn found(&self, status: &ClusterStatus) -> Option<NodeId> {
+    fn live_node_at_address(&self, status: &ClusterStatus) -> Option<NodeId> {
         let address = self.address.as_ref()?;
         let is_here =
             |n: &&NodeInfo| n.ports.iter().any(|port| *address == format!("{}:{port}", n.host));
         let here = status.map.nodes.iter().filter(is_here).map(|n| n.id);
         // A lost node of an earlier start may have had the same address.
-        here.filter(|id| alive(status, *id)).max()
+        here.filter(|id| is_node_alive(status, *id)).max()
     }
 
     /// The machine's data node, if it has registered.
     fn node(&self, status: &ClusterStatus) -> Option<NodeId> {
-        self.node.map(NodeId).or_else(|| self.found(status))
+        self.node.map(NodeId).or_else(|| self.live_node_at_address(status))
     }
 }
 
@@ -122,7 +122,7 @@ pub struct Machines {
     machines: Vec<Machine>,
     /// Failed starts.
     #[serde(skip)]
-    failures: Failures,
+    failures: FailureBackoff,
 }
 
 impl Machines {
@@ -142,16 +142,19 @@ impl Machines {
             |id: &NodeId| status.map.node(*id).is_some_and(|n| n.state != NodeState::Joining);
         for machine in self.machines.iter_mut().filter(|m| !m.leaves) {
             let Some(address) = &machine.address else { continue };
-            let (found, is_new) = (machine.found(status), machine.node.is_none());
+            let (found, is_new) = (machine.live_node_at_address(status), machine.node.is_none());
             if let Some(node) = found.filter(serves) {
                 // Update the id each time: after the loss of all metadata, all nodes get new ids.
                 machine.node = Some(node.0);
                 if is_new {
                     self.start_ms = Some(now_ms.saturating_sub(machine.since_ms));
-                    self.failures = Failures::default();
+                    self.failures = FailureBackoff::default();
                 }
-            } else if is_new && found.is_none() && now_ms >= machine.since_ms + ARRIVAL_MS_MAX {
-                let (name, minutes) = (&machine.name, ARRIVAL_MS_MAX / 60_000);
+            } else if is_new
+                && found.is_none()
+                && now_ms >= machine.since_ms + REGISTRATION_TIMEOUT_MS
+            {
+                let (name, minutes) = (&machine.name, REGISTRATION_TIMEOUT_MS / 60_000);
                 let why = format!("{name}: no data node came from {address} in {minutes} minutes");
                 self.failures.add(why, now_ms);
                 machine.leaves = true;
@@ -169,7 +172,7 @@ impl Machines {
     }
 
     /// The machines that are not being stopped.
-    fn staying(&self) -> impl Iterator<Item = &Machine> {
+    fn machines_not_stopping(&self) -> impl Iterator<Item = &Machine> {
         self.machines.iter().filter(|m| !m.leaves)
     }
 
@@ -177,19 +180,23 @@ impl Machines {
     fn is_unannounced(&self, status: &ClusterStatus, node: NodeId) -> bool {
         status.map.node(node).is_some_and(|n| n.state == NodeState::Joining)
             && !status.map.is_in_memory(node)
-            && self.staying().all(|m| m.node(status) != Some(node))
+            && self.machines_not_stopping().all(|m| m.node(status) != Some(node))
     }
 
     /// All nodes that the planner counts: those that the program started, and those that were in
     /// the cluster before the program was configured.
     fn processes(&self, status: &ClusterStatus) -> Vec<NodeProcess> {
-        let is_lost =
-            |node: &NodeId| status.cut_off.iter().any(|c| c.node == *node && c.since_ms >= LOST_MS);
+        let is_lost = |node: &NodeId| {
+            status
+                .cut_off
+                .iter()
+                .any(|c| c.node == *node && c.since_ms >= REPLACE_SILENT_NODE_AFTER_MS)
+        };
         // Lost nodes are given to the planner as `former` ids. So it removes a lost node from the
         // map once the node has no group, and then its machine is stopped.
         let lost: Vec<NodeId> =
-            self.staying().filter_map(|m| m.node(status)).filter(is_lost).collect();
-        let own = self.staying().map(|m| NodeProcess {
+            self.machines_not_stopping().filter_map(|m| m.node(status)).filter(is_lost).collect();
+        let own = self.machines_not_stopping().map(|m| NodeProcess {
             name: m.name.clone(),
             node: m.node(status),
             former: lost.clone(),
@@ -199,7 +206,7 @@ impl Machines {
         let is_other = |p: &NodeProcess| {
             p.node.is_some_and(|node| {
                 !self.is_unannounced(status, node)
-                    && self.staying().all(|m| m.node(status) != Some(node))
+                    && self.machines_not_stopping().all(|m| m.node(status) != Some(node))
             })
         };
         let others = registered(status, Medium::Device).into_iter().filter(is_other);
@@ -210,7 +217,7 @@ impl Machines {
     /// Requests one more machine, unless starts are backing off or too many stops are failing.
     pub fn start(&mut self, now_ms: u64) {
         let stuck = self.machines.iter().filter(|m| m.failures.count > 0).count();
-        if now_ms < self.failures.until_ms || stuck >= STUCK_MAX {
+        if now_ms < self.failures.until_ms || stuck >= UNSTOPPABLE_MACHINES_MAX {
             return;
         }
         self.last += 1;
@@ -241,7 +248,7 @@ impl Machines {
             Call { verb, name: m.name.clone() }
         };
         let due = self.machines.iter_mut().filter(is_due);
-        due.take(CALLS_MAX.saturating_sub(running)).map(call).collect()
+        due.take(CONCURRENT_CALLS_MAX.saturating_sub(running)).map(call).collect()
     }
 
     /// Records the result of a call: the last line that the program printed, or why the call
@@ -249,7 +256,9 @@ impl Machines {
     pub fn ended(&mut self, call: &Call, result: Result<String, String>, now_ms: u64) {
         let Some(at) = self.machines.iter().position(|m| m.name == call.name) else { return };
         let address = result.as_ref().ok();
-        let other = self.staying().find(|m| m.address.as_ref() == address && address.is_some());
+        let other = self
+            .machines_not_stopping()
+            .find(|m| m.address.as_ref() == address && address.is_some());
         let other = other.map(|m| m.name.clone());
         let machine = &mut self.machines[at];
         machine.has_running_call = false;
@@ -279,7 +288,7 @@ impl Machines {
 
     /// Time that a node takes to start, in ms.
     pub fn start_ms(&self) -> u64 {
-        self.start_ms.unwrap_or(START_MS)
+        self.start_ms.unwrap_or(ASSUMED_NODE_START_MS)
     }
 
     /// The names of all machines.
@@ -301,7 +310,7 @@ impl Machines {
             ));
         }
         // While a start runs, its node may have registered before its address is known.
-        if self.staying().all(|m| m.address.is_some()) {
+        if self.machines_not_stopping().all(|m| m.address.is_some()) {
             for n in status.map.nodes.iter().filter(|n| self.is_unannounced(status, n.id)) {
                 let (id, host) = (n.id, &n.host);
                 warnings.push(format!(

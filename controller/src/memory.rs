@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 const TMPFS: &str = "/dev/shm";
 /// The node keeps running for this long after the last latency-sensitive job, in case another job
 /// follows.
-const LINGER_MS: u64 = 60_000;
+const IDLE_MEMORY_NODE_TIMEOUT_MS: u64 = 60_000;
 
 /// Remembers when a job last wanted the memory node.
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ impl Demand {
     /// Whether the node should run. `jobs`: the number of latency-sensitive jobs.
     pub fn wants_node(&mut self, jobs: u32, is_running: bool, now_ms: u64) -> bool {
         if jobs > 0 {
-            self.until_ms = now_ms + LINGER_MS;
+            self.until_ms = now_ms + IDLE_MEMORY_NODE_TIMEOUT_MS;
         }
         jobs > 0 || (is_running && now_ms < self.until_ms)
     }
@@ -86,8 +86,8 @@ mod tests {
         assert!(!demand.wants_node(0, false, 0));
         assert!(demand.wants_node(1, false, 5));
         assert!(!demand.wants_node(0, false, 6), "no node starts for a job that has ended");
-        assert!(demand.wants_node(0, true, LINGER_MS + 4));
-        assert!(!demand.wants_node(0, true, LINGER_MS + 5));
+        assert!(demand.wants_node(0, true, IDLE_MEMORY_NODE_TIMEOUT_MS + 4));
+        assert!(!demand.wants_node(0, true, IDLE_MEMORY_NODE_TIMEOUT_MS + 5));
     }
 
     #[test]

@@ -29,7 +29,7 @@ use std::cmp::Reverse;
 pub const SILENT_MS_MAX: u64 = 5_000;
 /// A spare (a node that an operator started, and that is still `Joining`) is removed from the map
 /// when it has been cut off for this long.
-const JOINING_MS_MAX: u64 = 60_000;
+const SPARE_SILENCE_MS_MAX: u64 = 60_000;
 
 /// A data node's process, as the provisioner knows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub fn registered(status: &ClusterStatus, medium: Medium) -> Vec<NodeProcess> {
     };
     let is_lost = |n: &NodeInfo| {
         cut_off(status, n.id).is_some_and(|c| match n.state {
-            NodeState::Joining => c.since_ms >= JOINING_MS_MAX,
+            NodeState::Joining => c.since_ms >= SPARE_SILENCE_MS_MAX,
             state => state == NodeState::Active,
         })
     };
@@ -149,7 +149,7 @@ pub fn plan_with_memory(
     actions
 }
 
-fn age_ms(status: &ClusterStatus, node: NodeId) -> Option<u64> {
+fn heartbeat_age_ms(status: &ClusterStatus, node: NodeId) -> Option<u64> {
     status.nodes.iter().find(|n| n.node == node).and_then(|n| n.heartbeat_age_ms)
 }
 
@@ -157,8 +157,9 @@ pub(crate) fn cut_off(status: &ClusterStatus, node: NodeId) -> Option<&CutOff> {
     status.cut_off.iter().find(|c| c.node == node)
 }
 
-pub(crate) fn alive(status: &ClusterStatus, node: NodeId) -> bool {
-    age_ms(status, node).is_some_and(|age| age <= SILENT_MS_MAX) && cut_off(status, node).is_none()
+pub(crate) fn is_node_alive(status: &ClusterStatus, node: NodeId) -> bool {
+    heartbeat_age_ms(status, node).is_some_and(|age| age <= SILENT_MS_MAX)
+        && cut_off(status, node).is_none()
 }
 
 /// Starts, activates, drains and retires the nodes of one medium.
@@ -185,19 +186,21 @@ fn plan_medium(
     let mut joining = nodes_in(status, NodeState::Joining);
     joining.retain(|node| has_process(*node));
     let mut activated = [&draining[..], &joining[..]].concat();
-    activated.retain(|node| alive(status, *node));
+    activated.retain(|node| is_node_alive(status, *node));
     activated.sort_by_key(|node| rank(*node));
     activated.truncate(missing);
     actions.extend(activated.iter().map(|node| set(*node, NodeState::Active)));
     draining.retain(|node| !activated.contains(node));
 
     // A new leader needs some seconds to know which nodes are alive.
-    let is_known = |node: &NodeId| alive(status, *node) || is_cut_off(*node);
+    let is_known = |node: &NodeId| is_node_alive(status, *node) || is_cut_off(*node);
     if active.iter().all(is_known) {
         // Drain dead nodes first, then those of a higher rank, then those without groups. Among the
         // rest the youngest nodes have the least data.
         let has_groups = |node| status.map.groups_of(node).next().is_some();
-        active.sort_by_key(|&n| (alive(status, n), Reverse(rank(n)), has_groups(n), Reverse(n)));
+        active.sort_by_key(|&n| {
+            (is_node_alive(status, n), Reverse(rank(n)), has_groups(n), Reverse(n))
+        });
         let surplus = active.iter().take(active.len().saturating_sub(desired));
         let needless = joining.iter().filter(|_| missing == 0);
         actions.extend(surplus.chain(needless).map(|node| set(*node, NodeState::Draining)));
@@ -207,7 +210,7 @@ fn plan_medium(
     // process. So it is stopped only if every node is accounted for.
     let is_accounted_for = |n: &NodeInfo| {
         has_process(n.id)
-            || !alive(status, n.id)
+            || !is_node_alive(status, n.id)
                 && (n.state == NodeState::Joining
                     || processes.iter().any(|p| p.former.contains(&n.id)))
     };
@@ -231,12 +234,12 @@ fn plan_medium(
     }
     actions.extend((staying..desired).map(|_| Action::StartNode(medium)));
     for node in draining.into_iter().chain(nodes_in(status, NodeState::Leaving)) {
-        if retired(status, node) {
+        if is_fully_drained(status, node) {
             actions.push(set(node, NodeState::Gone));
         }
     }
     for c in &status.cut_off {
-        if can_forget(status, processes, c.node) {
+        if can_remove_lost_node(status, processes, c.node) {
             actions.push(Action::Admin(AdminCall::Forget { node: c.node }));
         }
         let may_hold_jobs =
@@ -255,7 +258,7 @@ fn plan_medium(
 /// - Its process has registered as another node, because its store was deleted.
 /// - It never became active, and no process has its id. This happens if a `Gone` node is restarted
 ///   before its process is stopped for good.
-fn can_forget(status: &ClusterStatus, processes: &[NodeProcess], node: NodeId) -> bool {
+fn can_remove_lost_node(status: &ClusterStatus, processes: &[NodeProcess], node: NodeId) -> bool {
     let is = |state| status.map.node(node).is_some_and(|n| n.state == state);
     let draining = is(NodeState::Draining) || is(NodeState::Leaving);
     // A process that hasn't registered yet may be this node.
@@ -268,7 +271,7 @@ fn can_forget(status: &ClusterStatus, processes: &[NodeProcess], node: NodeId) -
 
 /// Whether a node can become `Gone`: it has no group, knows the map that says so, and has reported
 /// no dirty data and no pins since (I8). The metadata plane checks this again.
-fn retired(status: &ClusterStatus, node: NodeId) -> bool {
+fn is_fully_drained(status: &ClusterStatus, node: NodeId) -> bool {
     let empty = status.map.groups_of(node).next().is_none();
     let report = status.nodes.iter().find(|n| n.node == node);
     empty

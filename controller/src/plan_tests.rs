@@ -408,7 +408,7 @@ fn an_operators_node_too_many_waits_as_a_spare_and_drains_no_other() {
     assert_eq!(plan_elsewhere(&toy.status), []);
     toy.status.cut_off = vec![CutOff { node: spare, since_ms: 1, waiting: vec![] }];
     assert_eq!(plan_elsewhere(&toy.status), []);
-    toy.status.cut_off[0].since_ms = JOINING_MS_MAX;
+    toy.status.cut_off[0].since_ms = SPARE_SILENCE_MS_MAX;
     assert_eq!(plan_elsewhere(&toy.status), [AdminCall::Forget { node: spare }]);
 }
 

@@ -9,19 +9,19 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use crate::plan::{self, Action, alive, cut_off, drained_spare, registered};
+use crate::plan::{self, Action, cut_off, drained_spare, is_node_alive, registered};
 use ebb_dataplane_protocol::{Medium, NodeId, NodeState};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use std::collections::BTreeMap;
 
 /// An extra pod is started for a node that has been cut off for this long.
-const LOST_MS: u64 = 30_000;
+const EXTRA_POD_AFTER_SILENCE_MS: u64 = 30_000;
 /// A pod that was scaled away is recreated if its node still has groups, and has been cut off for
 /// this long.
 const RECREATE_AFTER_MS: u64 = 3_000;
 /// A pod that can't be scheduled for this long gets a new volume, because its old volume may bind
 /// it to a machine that is gone or full.
-const UNSCHEDULED_MS: u64 = 10_000;
+const UNSCHEDULED_POD_TIMEOUT_MS: u64 = 10_000;
 
 /// The state of a data node's pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -92,7 +92,8 @@ impl Set {
         }
         let ids = status.map.nodes.iter().map(|n| n.id);
         let nodes = Vec::from_iter(ids.filter_map(|n| Some((self.ordinal(status.name_of(n))?, n))));
-        let mut steps = Vec::from_iter(self.node_states(status).into_iter().map(Step::Admin));
+        let mut steps =
+            Vec::from_iter(self.plan_node_state_changes(status).into_iter().map(Step::Admin));
         let replicas = self.desired_replicas(status, &nodes);
         if self.written != Some(replicas) {
             steps.push(Step::Scale(replicas));
@@ -111,7 +112,7 @@ impl Set {
         for (&ordinal, claim) in &self.claims {
             let mut own = nodes.iter().filter(|(of_node, _)| *of_node == ordinal);
             let pod = self.pods.get(&ordinal).filter(|pod| !pod.is_ending);
-            let is_stuck = pod.is_some_and(|pod| pod.unscheduled_ms >= UNSCHEDULED_MS);
+            let is_stuck = pod.is_some_and(|pod| pod.unscheduled_ms >= UNSCHEDULED_POD_TIMEOUT_MS);
             match claim {
                 Claim::Deleted => steps.extend(pod.map(|_| Step::DeletePod(ordinal))),
                 _ if is_scaled_away(ordinal) && own.clone().next().is_none() => {
@@ -128,14 +129,15 @@ impl Set {
 
     /// The planner's calls to the metadata plane. A node that isn't needed waits as a spare until
     /// its pod is removed.
-    fn node_states(&self, status: &ClusterStatus) -> Vec<AdminCall> {
+    fn plan_node_state_changes(&self, status: &ClusterStatus) -> Vec<AdminCall> {
         let mut processes = registered(status, Medium::Device);
         for p in &mut processes {
             p.rank = p.node.and_then(|node| self.ordinal(status.name_of(node))).unwrap_or(0);
         }
         let ranks = |state| {
-            let is =
-                move |n| alive(status, n) && status.map.node(n).is_some_and(|n| n.state == state);
+            let is = move |n| {
+                is_node_alive(status, n) && status.map.node(n).is_some_and(|n| n.state == state)
+            };
             processes.iter().filter(move |p| p.node.is_some_and(is)).map(|p| p.rank)
         };
         // A spare replaces an active node with a higher ordinal. For that the plan gets one more
@@ -164,7 +166,8 @@ impl Set {
         let active = nodes.iter().filter(|n| is(n.1, NodeState::Active)).count();
         let is_held = |node| copies > 1 && active < copies.into() && is(node, NodeState::Leaving);
         let is_lost = |ordinal: &u32| {
-            newest(*ordinal).is_some_and(|n| silent_ms(n) >= Some(LOST_MS) || is_held(n))
+            newest(*ordinal)
+                .is_some_and(|n| silent_ms(n) >= Some(EXTRA_POD_AFTER_SILENCE_MS) || is_held(n))
         };
         let desired = status.desired_nodes;
         let serving = (0..desired.saturating_mul(2))

@@ -122,7 +122,7 @@ fn a_lost_pod_gets_a_substitute_and_takes_its_place_again() {
     world.toy.status.cut_off[0].waiting.clear();
     world.turn();
     assert_eq!(world.set.replicas, 2, "it may come back");
-    world.wait(LOST_MS);
+    world.wait(EXTRA_POD_AFTER_SILENCE_MS);
     world.turn();
     world.tend(2);
     (0..20).for_each(|_| world.turn());
@@ -134,7 +134,7 @@ fn a_lost_pod_gets_a_substitute_and_takes_its_place_again() {
 fn a_pod_that_no_machine_takes_gets_a_new_volume_unless_groups_wait_for_the_old_one() {
     let mut world = World::new(2);
     world.kill(0);
-    world.set.pods.insert(0, Pod { unscheduled_ms: UNSCHEDULED_MS, ..Pod::default() });
+    world.set.pods.insert(0, Pod { unscheduled_ms: UNSCHEDULED_POD_TIMEOUT_MS, ..Pod::default() });
     (0..20).for_each(|_| world.turn());
     assert_eq!(world.set.claims[&0], Claim::Old);
     world.toy.status.cut_off[0].waiting.clear();

@@ -17,7 +17,7 @@ use std::time::Duration;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// A process that ran for this long counts as stable: its next restart has the shortest backoff.
-const STABLE_AFTER: Duration = Duration::from_secs(5);
+const STABLE_AFTER_UPTIME: Duration = Duration::from_secs(5);
 
 /// The command of a process.
 #[derive(Clone, Debug)]
@@ -37,7 +37,7 @@ pub struct Process {
     pid: Option<Pid>,
     started: Option<Instant>,
     backoff: Duration,
-    not_before: Option<Instant>,
+    next_start_at: Option<Instant>,
     restarts: u64,
 }
 
@@ -89,7 +89,7 @@ impl Process {
             pid,
             started: pid.map(|_| Instant::now()),
             backoff: BACKOFF_MIN,
-            not_before: None,
+            next_start_at: None,
             restarts: 0,
         }
     }
@@ -144,10 +144,10 @@ impl Process {
             Err(_) => start_ticks(pid).is_none(),
         };
         if dead {
-            let died_early = self.started.is_some_and(|s| s.elapsed() < STABLE_AFTER);
+            let died_early = self.started.is_some_and(|s| s.elapsed() < STABLE_AFTER_UPTIME);
             let pause = if died_early { self.backoff } else { BACKOFF_MIN };
             self.backoff = (pause * 2).min(BACKOFF_MAX);
-            self.not_before = Some(Instant::now() + pause);
+            self.next_start_at = Some(Instant::now() + pause);
             self.pid = None;
         }
         !dead
@@ -156,7 +156,7 @@ impl Process {
     /// Starts the process, unless it is running or in its backoff. Returns whether it was started
     /// now.
     pub fn ensure(&mut self, layout: &Layout, spec: &CommandSpec) -> Result<bool, Error> {
-        if self.check() || self.not_before.is_some_and(|t| Instant::now() < t) {
+        if self.check() || self.next_start_at.is_some_and(|t| Instant::now() < t) {
             return Ok(false);
         }
         let ready = self.ready_file(layout);

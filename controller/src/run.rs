@@ -21,21 +21,21 @@ use std::future::Future;
 use std::time::Duration;
 
 /// Pause between turns. A dead server is noticed after at most this time.
-const TURN: Duration = Duration::from_millis(200);
+const LOOP_PAUSE: Duration = Duration::from_millis(200);
 /// Pause after a turn with actions, because the next action usually follows soon. The pause doubles
 /// while the status doesn't change.
-const TURN_BUSY: Duration = Duration::from_millis(10);
+const BUSY_LOOP_PAUSE: Duration = Duration::from_millis(10);
 /// The longest pause while a group moves or a node starts.
-const TURN_WAITING: Duration = Duration::from_millis(50);
+const WAITING_LOOP_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Timeout of a call to the metadata plane.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The default maximum of automatic sizing for nodes on other machines. It is low, because these
 /// may cost money.
-const REMOTE_NODES_MAX: u32 = 8;
+const DEFAULT_REMOTE_NODES_MAX: u32 = 8;
 /// At most this many nodes start on this machine at a time, so that a large `ebb scale` can still
 /// be corrected.
-const STARTING_MAX: usize = 8;
+const STARTING_NODES_MAX: usize = 8;
 
 /// `ebb down` creates this file before its shutdown becomes final. It tells the controller to exit
 /// once the shutdown is final.
@@ -43,13 +43,13 @@ pub const DOWN_FILE: &str = "down";
 
 /// Locks the cluster's directory for as long as the returned value lives. If the former controller
 /// is just ending, this waits for its lock.
-async fn lock(layout: &Layout) -> Result<Flock<File>, Error> {
+async fn lock_cluster_dir(layout: &Layout) -> Result<Flock<File>, Error> {
     let path = layout.run("controller.lock");
     let open = File::options().create(true).truncate(false).write(true).open(&path);
     let mut file = open.map_err(Error::file("open", &path))?;
     let deadline = Instant::now() + CALL_TIMEOUT;
     loop {
-        let (same, errno) = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
+        let (same, errno) = match Flock::lock_cluster_dir(file, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => return Ok(lock),
             Err(refused) => refused,
         };
@@ -62,7 +62,7 @@ async fn lock(layout: &Layout) -> Result<Flock<File>, Error> {
             return Err(Error::AlreadyRunning { dir: layout.dir().to_owned(), pid });
         }
         file = same;
-        tokio::time::sleep(TURN_BUSY).await;
+        tokio::time::sleep(BUSY_LOOP_PAUSE).await;
     }
 }
 
@@ -74,7 +74,7 @@ pub async fn run(
     launch: impl Launch,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
-    let _lock = lock(&layout).await?;
+    let _lock = lock_cluster_dir(&layout).await?;
     process::write_pid(&layout, "controller", nix::unistd::getpid())?;
     let _ = std::fs::remove_file(layout.run(DOWN_FILE));
     let config = layout.load()?;
@@ -88,7 +88,7 @@ pub async fn run(
     let mut meta: Option<MetaClient> = None;
     let mut published: Option<Endpoints> = None;
     let mut resumed = false;
-    let mut pace = Pace::default();
+    let mut pace = LoopPacer::default();
     let mut sizer = Sizer::default();
     let started = Instant::now();
     tokio::pin!(stop);
@@ -126,14 +126,14 @@ pub async fn run(
             break true;
         }
         let now_ms = started.elapsed().as_millis() as u64;
-        match turn(&mut cluster, &mut exec, meta, !resumed, &mut sizer, now_ms).await {
+        match run_iteration(&mut cluster, &mut exec, meta, !resumed, &mut sizer, now_ms).await {
             Ok(summary) => {
                 resumed = true;
-                pace.after(summary);
+                pace.update_pause(summary);
             }
             Err(error) => {
                 tracing::warn!(%error, "this turn failed; trying again");
-                pace.pause = TURN;
+                pace.pause = LOOP_PAUSE;
             }
         }
     };
@@ -174,7 +174,7 @@ async fn is_down(layout: &Layout, meta: &MetaClient) -> bool {
 
 /// The actions of a turn, and the state of the cluster before them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct TurnSummary {
+struct IterationSummary {
     map: MapVersion,
     /// The number of moving groups plus the number of starting nodes.
     in_progress: usize,
@@ -182,25 +182,25 @@ struct TurnSummary {
 }
 
 /// Chooses the pause before the next turn: short while the cluster makes progress.
-struct Pace {
+struct LoopPacer {
     pause: Duration,
-    last: TurnSummary,
+    last: IterationSummary,
 }
 
-impl Default for Pace {
+impl Default for LoopPacer {
     /// The pause while the servers start.
     fn default() -> Self {
-        Self { pause: TURN_WAITING, last: TurnSummary::default() }
+        Self { pause: WAITING_LOOP_PAUSE_MAX, last: IterationSummary::default() }
     }
 }
 
-impl Pace {
-    fn after(&mut self, summary: TurnSummary) {
+impl LoopPacer {
+    fn update_pause(&mut self, summary: IterationSummary) {
         self.pause = match (summary.actions.is_empty(), summary.in_progress) {
-            (true, 0) => TURN,
-            _ if summary != self.last => TURN_BUSY,
-            (true, _) => (self.pause * 2).min(TURN_WAITING),
-            (false, _) => (self.pause * 2).min(TURN),
+            (true, 0) => LOOP_PAUSE,
+            _ if summary != self.last => BUSY_LOOP_PAUSE,
+            (true, _) => (self.pause * 2).min(WAITING_LOOP_PAUSE_MAX),
+            (false, _) => (self.pause * 2).min(LOOP_PAUSE),
         };
         self.last = summary;
     }
@@ -215,7 +215,7 @@ async fn turn<L: Launch>(
     first: bool,
     sizer: &mut Sizer,
     now_ms: u64,
-) -> Result<TurnSummary, Error> {
+) -> Result<IterationSummary, Error> {
     let mut status = status(meta).await?;
     if first && status.shutting_down {
         admin(meta, AdminCall::Resume).await?;
@@ -232,7 +232,10 @@ async fn turn<L: Launch>(
             admin(meta, AdminCall::Size(Sizing::default())).await?;
         }
         admin(meta, call.clone()).await?;
-        return Ok(TurnSummary { actions: vec![Action::Admin(call)], ..TurnSummary::default() });
+        return Ok(IterationSummary {
+            actions: vec![Action::Admin(call)],
+            ..IterationSummary::default()
+        });
     }
     let machine_max = MachineCapacity::measure(&cluster.layout).max_nodes(&cluster.config);
     if !status.shutting_down {
@@ -254,7 +257,7 @@ async fn turn<L: Launch>(
             },
             Some(exec) => NodeSupply {
                 node_bytes: elsewhere.unwrap_or(cluster.config.node_capacity_bytes),
-                default_max: (REMOTE_NODES_MAX, Limit::Max),
+                default_max: (DEFAULT_REMOTE_NODES_MAX, Limit::Max),
                 hard_max: unlimited,
                 start_ms: Some(exec.machines.start_ms()),
                 own_machines: true,
@@ -268,7 +271,14 @@ async fn turn<L: Launch>(
         }
     }
     if let Some(exec) = exec {
-        return turn_elsewhere(exec, cluster.config.meta_addresses(), meta, &status, now_ms).await;
+        return run_iteration_with_exec(
+            exec,
+            cluster.config.meta_addresses(),
+            meta,
+            &status,
+            now_ms,
+        )
+        .await;
     }
     let [devices, memory] = [Medium::Device, Medium::Memory].map(|m| cluster.node_processes(m));
     let actions = if cluster.config.tuning.nodes_elsewhere {
@@ -285,14 +295,14 @@ async fn turn<L: Launch>(
             warnings.push(format!("{wanted} data nodes are wanted, but {}", limit.clause(most)));
         }
         let starting = devices.iter().filter(|p| p.node.is_none()).count();
-        limit_starts(&mut actions, STARTING_MAX.saturating_sub(starting));
+        limit_starts(&mut actions, STARTING_NODES_MAX.saturating_sub(starting));
         if warnings != status.controller_warnings {
             admin(meta, AdminCall::Warn(warnings)).await?;
         }
         actions
     };
     let starting = devices.iter().chain(&memory).filter(|p| p.node.is_none()).count();
-    let summary = TurnSummary {
+    let summary = IterationSummary {
         map: status.map.version,
         in_progress: status.moves.len() + starting,
         actions: actions.clone(),
@@ -311,13 +321,13 @@ async fn turn<L: Launch>(
 }
 
 /// Carries out the plan for nodes that a program starts and stops.
-async fn turn_elsewhere(
+async fn run_iteration_with_exec(
     exec: &mut Exec,
     addresses: Vec<String>,
     meta: &MetaClient,
     status: &ClusterStatus,
     now_ms: u64,
-) -> Result<TurnSummary, Error> {
+) -> Result<IterationSummary, Error> {
     let actions = exec.machines.plan(status, now_ms);
     let mut calls = Vec::new();
     for action in &actions {
@@ -336,7 +346,7 @@ async fn turn_elsewhere(
         tracing::info!(?call, "carrying out");
         admin(meta, call).await?;
     }
-    Ok(TurnSummary { map: status.map.version, in_progress: status.moves.len(), actions })
+    Ok(IterationSummary { map: status.map.version, in_progress: status.moves.len(), actions })
 }
 
 /// Sends a recommendation of automatic sizing, with its reason, to the metadata plane. The next
@@ -369,7 +379,7 @@ pub async fn status(meta: &MetaClient) -> Result<ClusterStatus, Error> {
 pub async fn status_within(meta: &MetaClient, timeout: Duration) -> Result<ClusterStatus, Error> {
     match admin_within(meta, AdminCall::Status, timeout).await? {
         AdminReply::Status(status) => Ok(*status),
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_reply_error(&other)),
     }
 }
 
@@ -386,11 +396,11 @@ pub async fn admin_within(
 ) -> Result<AdminReply, Error> {
     match meta.call(&Request::Admin(call), timeout).await? {
         Response::Admin(result) => Ok(result?),
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_reply_error(&other)),
     }
 }
 
-fn unexpected(reply: &dyn std::fmt::Debug) -> Error {
+fn unexpected_reply_error(reply: &dyn std::fmt::Debug) -> Error {
     Error::Refused(ebb_metaplane_protocol::FsError::Io(format!("unexpected reply {reply:?}")))
 }
 
@@ -403,8 +413,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let layout = Layout::new(dir.path());
         std::fs::create_dir(dir.path().join("run")).expect("created");
-        let first = lock(&layout).await.expect("nobody else");
-        let mut second = std::pin::pin!(lock(&layout));
+        let first = lock_cluster_dir(&layout).await.expect("nobody else");
+        let mut second = std::pin::pin!(lock_cluster_dir(&layout));
         tokio::select! {
             biased;
             _ = &mut second => panic!("two have the lock, or it was not waited for"),
@@ -414,7 +424,7 @@ mod tests {
         let _second = second.await.expect("its turn");
         let own = nix::unistd::getpid();
         process::write_pid(&layout, "controller", own).expect("written");
-        let third = lock(&layout).await.expect_err("one runs");
+        let third = lock_cluster_dir(&layout).await.expect_err("one runs");
         assert!(
             matches!(third, Error::AlreadyRunning { pid, .. } if pid == own.as_raw()),
             "{third}"
@@ -423,20 +433,23 @@ mod tests {
 
     #[test]
     fn steps_follow_each_other_and_nothing_is_hammered() {
-        let summary =
-            |map, in_progress, actions| TurnSummary { map: MapVersion(map), in_progress, actions };
+        let summary = |map, in_progress, actions| IterationSummary {
+            map: MapVersion(map),
+            in_progress,
+            actions,
+        };
         let start = || vec![Action::StartNode(Medium::Device)];
-        let mut pace = Pace::default();
-        let mut after = |summary: TurnSummary, times| {
-            (0..times).for_each(|_| pace.after(summary.clone()));
+        let mut pace = LoopPacer::default();
+        let mut after = |summary: IterationSummary, times| {
+            (0..times).for_each(|_| pace.update_pause(summary.clone()));
             pace.pause
         };
-        assert_eq!(after(summary(1, 0, Vec::new()), 1), TURN, "nothing to do");
-        assert_eq!(after(summary(1, 0, start()), 1), TURN_BUSY);
-        assert_eq!(after(summary(1, 0, start()), 9), TURN, "nothing comes of it");
-        assert_eq!(after(summary(1, 1, Vec::new()), 1), TURN_BUSY, "it begins");
-        assert_eq!(after(summary(1, 1, Vec::new()), 9), TURN_WAITING);
-        assert_eq!(after(summary(2, 1, Vec::new()), 1), TURN_BUSY, "something happened");
-        assert_eq!(after(summary(2, 0, Vec::new()), 1), TURN);
+        assert_eq!(after(summary(1, 0, Vec::new()), 1), LOOP_PAUSE, "nothing to do");
+        assert_eq!(after(summary(1, 0, start()), 1), BUSY_LOOP_PAUSE);
+        assert_eq!(after(summary(1, 0, start()), 9), LOOP_PAUSE, "nothing comes of it");
+        assert_eq!(after(summary(1, 1, Vec::new()), 1), BUSY_LOOP_PAUSE, "it begins");
+        assert_eq!(after(summary(1, 1, Vec::new()), 9), WAITING_LOOP_PAUSE_MAX);
+        assert_eq!(after(summary(2, 1, Vec::new()), 1), BUSY_LOOP_PAUSE, "something happened");
+        assert_eq!(after(summary(2, 0, Vec::new()), 1), LOOP_PAUSE);
     }
 }

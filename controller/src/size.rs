@@ -40,22 +40,22 @@ const SATURATED_GROWTH_FACTOR: f64 = 3.2;
 /// and arrives a second late, so before that it describes the time without the new nodes. Without
 /// this delay the number of nodes was multiplied repeatedly: 1, 4, 13 and 42 nodes for a load of
 /// 2.8.
-const SETTLE_MS: u64 = 5_000;
+const QUEUE_TIME_SETTLE_MS: u64 = 5_000;
 /// How long to wait for a starting node, in multiples of the usual start time. The slowest start
 /// takes 1.2 times as long as usual. With 1, the number of nodes is multiplied again before the
 /// last ones arrive.
-const ARRIVAL_STARTS: u64 = 3;
+const ARRIVAL_TIMEOUT_IN_START_TIMES: u64 = 3;
 
 /// The scale-down window, in multiples of a node's start time: keeping an idle node should cost
 /// about as much as starting it again. With a fixed window of 300 s, sort-video-sort costs 8.2
 /// instead of 2.8 times as much as with the oracle.
-const WINDOW_STARTS: u64 = 10;
+const SCALE_DOWN_WINDOW_IN_START_TIMES: u64 = 10;
 /// The shortest scale-down window. With 60 s, sort-video-sort costs 4.6 times as much as with the
 /// oracle.
-const WINDOW_MIN_MS: u64 = 20_000;
+const SCALE_DOWN_WINDOW_MIN_MS: u64 = 20_000;
 /// The longest scale-down window. Simulated with nodes that start in 60 s and with wrong hints: at
 /// 100 s there are too few nodes for 8 % instead of 4 % of the time, and 600 s cost a fifth more.
-const WINDOW_MAX_MS: u64 = 300_000;
+const SCALE_DOWN_WINDOW_MAX_MS: u64 = 300_000;
 /// The scale-down window of the last node. It is long, because the whole cache is lost with that
 /// node. With 20 s, many small jobs on nodes that start in 60 s have too few nodes for 17 % instead
 /// of 3 % of the time.
@@ -70,39 +70,39 @@ const BURST_WINDOW_MS: u64 = 300_000;
 
 /// A job's hints count for this many start times after the job began. By then the nodes have
 /// arrived, and the job's real load shows.
-const HINT_STARTS: f64 = 1.5;
+const HINT_LIFETIME_IN_START_TIMES: f64 = 1.5;
 /// Hints count only if a node's start takes longer than this. With starts of 2 s they gain nothing,
 /// and wrong hints are expensive.
-const HINT_START_MS: u64 = 10_000;
+const START_MS_MIN_FOR_HINTS: u64 = 10_000;
 
 /// Add a node for the cache if the extra hits (*ghost hits*) would be above this share of a node's
-/// throughput. With this and [`LOST_HITS_MAX`], 88 % instead of 61 % of repeated reads of a growing
+/// throughput. With this and [`LOST_HIT_SHARE_MAX`], 88 % instead of 61 % of repeated reads of a growing
 /// working set are hits, for 2.2 times the nodes.
-const GHOST_HITS_MIN: f64 = 0.10;
+const EXTRA_HIT_SHARE_MIN: f64 = 0.10;
 /// The ghost hits must stay above their threshold for this long, so that a short job doesn't start
 /// nodes for its files. Between 10 s and 300 s the results hardly differ.
-const GHOST_WINDOW_MS: u64 = 60_000;
+const EXTRA_HIT_WINDOW_MS: u64 = 60_000;
 /// A node is added for the cache only if the cache is fuller than this. An emptier cache is still
 /// warming up. Without this limit, a growing working set gets 17 times as many nodes.
-const CACHE_FULL: f64 = 0.90;
+const CACHE_FULL_SHARE: f64 = 0.90;
 /// Scaling down may lose at most this many cache hits, as a share of a node's throughput. It is
-/// half of [`GHOST_HITS_MIN`], so that a node that was added for the cache isn't removed at once.
-const LOST_HITS_MAX: f64 = 0.05;
+/// half of [`EXTRA_HIT_SHARE_MIN`], so that a node that was added for the cache isn't removed at once.
+const LOST_HIT_SHARE_MAX: f64 = 0.05;
 /// Scale down only if S3 can take the dirty data of the leaving nodes within this many seconds.
 /// Until then these nodes cost as much as before, and their groups are moving.
-const FLUSH_MAX_S: f64 = 60.0;
+const SCALE_DOWN_FLUSH_MAX_S: f64 = 60.0;
 
 /// After this long without a sample the load counts as unknown: the gap could hide a peak.
-const GAP_MS: u64 = 5_000;
+const SAMPLE_GAP_MAX_MS: u64 = 5_000;
 /// Lower bound of a node's start time. Samples come once a second, and can't show shorter times.
-const START_MIN_MS: u64 = 1_000;
+const NODE_START_MIN_MS: u64 = 1_000;
 /// Upper bound of a node's start time. It bounds the length of the [`History`].
-const START_MAX_MS: u64 = 600_000;
-/// A [`History`] keeps samples for this long: `ARRIVAL_STARTS` times the longest start time, which
+const NODE_START_MAX_MS: u64 = 600_000;
+/// A [`History`] keeps samples for this long: `ARRIVAL_TIMEOUT_IN_START_TIMES` times the longest start time, which
 /// is longer than any scale-down window.
-const HISTORY_MS: u64 = 1_800_000;
+const SAMPLE_AGE_MAX_MS: u64 = 1_800_000;
 /// A [`History`] drops expired samples when it has this many of them.
-const EXPIRED_MAX: usize = 100;
+const EXPIRED_SAMPLES_MAX: usize = 100;
 
 /// The load to report when no node serves and a client needs one (`wake_wanted`). Any load above
 /// zero starts one node.
@@ -254,10 +254,10 @@ pub fn recommend(samples: &[Sample], jobs: &[Job], policy: &Policy, now_ms: u64)
                 nodes: data,
                 reason: Reason::Data { bytes: s.dirty_bytes, nodes: data },
             });
-    let start_ms = policy.start_ms.clamp(START_MIN_MS, START_MAX_MS);
+    let start_ms = policy.start_ms.clamp(NODE_START_MIN_MS, NODE_START_MAX_MS);
     let current = s.desired.min(policy.max);
-    let hinted = hinted(jobs, policy, start_ms);
-    let inputs = Inputs {
+    let hinted_nodes = hinted_nodes(jobs, policy, start_ms);
+    let inputs = SizingInputs {
         samples,
         latest: s,
         policy,
@@ -266,9 +266,9 @@ pub fn recommend(samples: &[Sample], jobs: &[Job], policy: &Policy, now_ms: u64)
         current,
         copies,
         lower_bound,
-        hinted,
+        hinted_nodes,
     };
-    let mut desired = inputs.scale_up().unwrap_or_else(|| inputs.same_or_fewer());
+    let mut desired = inputs.scale_up().unwrap_or_else(|| inputs.recommend_without_overload());
     if (1..copies).contains(&desired.nodes) {
         desired = Recommendation { nodes: copies, reason: Reason::Copies { copies } };
     }
@@ -280,11 +280,11 @@ pub fn recommend(samples: &[Sample], jobs: &[Job], policy: &Policy, now_ms: u64)
 }
 
 /// The throughput or space that new jobs have announced but don't use yet, in nodes.
-fn hinted(jobs: &[Job], policy: &Policy, start_ms: u64) -> f64 {
-    if start_ms <= HINT_START_MS {
+fn hinted_nodes(jobs: &[Job], policy: &Policy, start_ms: u64) -> f64 {
+    if start_ms <= START_MS_MIN_FOR_HINTS {
         return 0.0;
     }
-    let age_max = HINT_STARTS * start_ms as f64;
+    let age_max = HINT_LIFETIME_IN_START_TIMES * start_ms as f64;
     let (mut speed, mut space) = (0.0, 0.0);
     for job in jobs.iter().filter(|j| j.age_ms as f64 <= age_max) {
         speed += job.hint_bytes_per_s.saturating_sub(job.bytes_per_s) as f64;
@@ -305,7 +305,7 @@ fn finite(value: f64) -> f64 {
 }
 
 /// The inputs of one decision.
-struct Inputs<'a> {
+struct SizingInputs<'a> {
     samples: &'a [Sample],
     /// The last sample.
     latest: &'a Sample,
@@ -318,12 +318,12 @@ struct Inputs<'a> {
     copies: u32,
     /// The lower bound of the recommendation: from the minimum, jobs and dirty data.
     lower_bound: Recommendation,
-    /// See [`hinted`].
-    hinted: f64,
+    /// See [`hinted_nodes`].
+    hinted_nodes: f64,
 }
 
-impl Inputs<'_> {
-    fn stay(&self, reason: Reason) -> Recommendation {
+impl SizingInputs<'_> {
+    fn keep_current_count(&self, reason: Reason) -> Recommendation {
         Recommendation { nodes: self.current, reason }
     }
 
@@ -338,10 +338,12 @@ impl Inputs<'_> {
 
     /// Whether nodes are starting: fewer nodes serve than are desired, and the wait for them hasn't
     /// timed out. Either the desired number rose, or a lost node is being replaced.
-    fn starting(&self) -> bool {
+    fn are_nodes_starting(&self) -> bool {
         let missing = |s: &&Sample| s.desired >= self.current && s.active < self.current;
         let since = self.samples.iter().rev().take_while(missing).last();
-        since.is_some_and(|s| self.now_ms.saturating_sub(s.at_ms) < ARRIVAL_STARTS * self.start_ms)
+        since.is_some_and(|s| {
+            self.now_ms.saturating_sub(s.at_ms) < ARRIVAL_TIMEOUT_IN_START_TIMES * self.start_ms
+        })
     }
 
     /// Whether the load comes in bursts (see [`BURST_WINDOW_MS`]): the second node was added again
@@ -368,12 +370,12 @@ impl Inputs<'_> {
     /// Recommends more nodes, if data or load needs them.
     fn scale_up(&self) -> Option<Recommendation> {
         let s = self.latest;
-        if self.now_ms.saturating_sub(s.at_ms) > GAP_MS {
+        if self.now_ms.saturating_sub(s.at_ms) > SAMPLE_GAP_MAX_MS {
             return (self.lower_bound.nodes > self.current).then_some(self.lower_bound);
         }
         let speed = finite(s.speed);
-        let nodes = ceil(speed / SCALE_UP_UTILIZATION + self.hinted);
-        let load = match self.hinted > 0.0 {
+        let nodes = ceil(speed / SCALE_UP_UTILIZATION + self.hinted_nodes);
+        let load = match self.hinted_nodes > 0.0 {
             true => Reason::Hints { nodes },
             false if s.active == 0 => Reason::Wake,
             false => Reason::Load { speed, nodes },
@@ -381,10 +383,10 @@ impl Inputs<'_> {
         let mut need = self.lower_bound.max_by_nodes(Recommendation { nodes, reason: load });
         // While nodes are starting, saturation is no reason to add more: the new nodes will take
         // their share of the load.
-        if s.active > 0 && !self.starting() {
+        if s.active > 0 && !self.are_nodes_starting() {
             let nodes = ceil(SATURATED_GROWTH_FACTOR * f64::from(s.active));
             let settled = || {
-                let last = self.last(SETTLE_MS);
+                let last = self.last(QUEUE_TIME_SETTLE_MS);
                 last.is_some_and(|last| last.iter().all(|s| s.active >= self.latest.active))
             };
             if speed > SATURATED_UTILIZATION * f64::from(s.active) {
@@ -399,29 +401,30 @@ impl Inputs<'_> {
     }
 
     /// Recommends one more node for the cache, the same number, or fewer nodes.
-    fn same_or_fewer(&self) -> Recommendation {
+    fn recommend_without_overload(&self) -> Recommendation {
         let (s, current) = (self.latest, self.current);
         let age_ms = self.now_ms.saturating_sub(s.at_ms);
-        if age_ms > GAP_MS {
-            return self.stay(Reason::Stale { age_ms });
+        if age_ms > SAMPLE_GAP_MAX_MS {
+            return self.keep_current_count(Reason::Stale { age_ms });
         }
         // Wait for the effect of starting or leaving nodes before changing the number again.
-        if self.starting() {
-            return self.stay(Reason::Starting { nodes: current - s.active });
+        if self.are_nodes_starting() {
+            return self.keep_current_count(Reason::Starting { nodes: current - s.active });
         }
         if s.leaving > 0 {
-            return self.stay(Reason::Leaving { nodes: s.leaving });
+            return self.keep_current_count(Reason::Leaving { nodes: s.leaving });
         }
         let (node_bytes, node_bytes_per_s) =
             (self.policy.node_bytes as f64, self.policy.node_bytes_per_s as f64);
         if node_bytes == 0.0 || node_bytes_per_s == 0.0 {
-            return self.stay(Reason::Unknown);
+            return self.keep_current_count(Reason::Unknown);
         }
         let held = s.clean_bytes as f64 + s.unevictable_bytes as f64;
-        let too_small = |s: &Sample| s.ghost_bytes_per_s as f64 > GHOST_HITS_MIN * node_bytes_per_s;
+        let too_small =
+            |s: &Sample| s.ghost_bytes_per_s as f64 > EXTRA_HIT_SHARE_MIN * node_bytes_per_s;
         if current > 0
-            && held > CACHE_FULL * f64::from(current) * node_bytes
-            && self.last(GHOST_WINDOW_MS).is_some_and(|last| last.iter().all(too_small))
+            && held > CACHE_FULL_SHARE * f64::from(current) * node_bytes
+            && self.last(EXTRA_HIT_WINDOW_MS).is_some_and(|last| last.iter().all(too_small))
         {
             let nodes = current.saturating_add(1);
             return Recommendation {
@@ -439,16 +442,17 @@ impl Inputs<'_> {
         let are_last = current <= self.copies;
         let window_ms = match are_last {
             true => LAST_NODE_WINDOW_MS,
-            false => (WINDOW_STARTS * self.start_ms).clamp(WINDOW_MIN_MS, WINDOW_MAX_MS),
+            false => (SCALE_DOWN_WINDOW_IN_START_TIMES * self.start_ms)
+                .clamp(SCALE_DOWN_WINDOW_MIN_MS, SCALE_DOWN_WINDOW_MAX_MS),
         };
         let Some(past) = self.last(window_ms) else {
-            return self.stay(Reason::Watching { window_ms });
+            return self.keep_current_count(Reason::Watching { window_ms });
         };
         // Use the peaks of the window: a reader that pauses for a moment still needs its cache.
         let (mut speed, mut wait, mut hits, mut ghost) = (0.0_f64, 0.0_f64, 0, 0);
         for s in past {
             if !s.speed.is_finite() || !s.wait.is_finite() {
-                return self.stay(Reason::Unknown);
+                return self.keep_current_count(Reason::Unknown);
             }
             speed = speed.max(s.speed);
             wait = wait.max(s.wait);
@@ -456,18 +460,18 @@ impl Inputs<'_> {
             ghost = ghost.max(s.ghost_bytes_per_s);
         }
         if wait > SATURATED_WAIT_RATIO {
-            return self.stay(Reason::Waited { window_ms });
+            return self.keep_current_count(Reason::Waited { window_ms });
         }
-        let enough = ceil(speed / SCALE_DOWN_UTILIZATION + self.hinted)
+        let enough = ceil(speed / SCALE_DOWN_UTILIZATION + self.hinted_nodes)
             .max(ceil(s.unevictable_bytes as f64 / node_bytes / SCALE_DOWN_UTILIZATION))
             .max(self.lower_bound.nodes)
             .max(if are_last { 0 } else { self.copies });
         if enough >= current || are_last && enough > 0 {
-            return self.stay(Reason::RightSize { nodes: current });
+            return self.keep_current_count(Reason::RightSize { nodes: current });
         }
         let enough = if self.is_bursty() { enough.max(self.copies + 1) } else { enough };
         if enough >= current {
-            return self.stay(Reason::Bursts { nodes: current });
+            return self.keep_current_count(Reason::Bursts { nodes: current });
         }
         // The hits that `m` nodes would lose: those of data that no longer fits, and the ghost
         // hits.
@@ -477,16 +481,16 @@ impl Inputs<'_> {
         };
         let candidates = |from: u32| from..if are_last { 1 } else { current };
         let Some(enough) =
-            candidates(enough).find(|m| lost(*m) <= LOST_HITS_MAX * node_bytes_per_s)
+            candidates(enough).find(|m| lost(*m) <= LOST_HIT_SHARE_MAX * node_bytes_per_s)
         else {
             let reason = Reason::Hits { bytes_per_s: lost(current - 1) as u64, nodes: current - 1 };
-            return self.stay(reason);
+            return self.keep_current_count(reason);
         };
         let dirty = |m: u32| s.dirty_bytes as f64 * f64::from(current - m) / f64::from(current);
-        let Some(enough) =
-            candidates(enough).find(|m| dirty(*m) <= FLUSH_MAX_S * s.s3_bytes_per_s as f64)
+        let Some(enough) = candidates(enough)
+            .find(|m| dirty(*m) <= SCALE_DOWN_FLUSH_MAX_S * s.s3_bytes_per_s as f64)
         else {
-            return self.stay(Reason::Flush { dirty_bytes: s.dirty_bytes });
+            return self.keep_current_count(Reason::Flush { dirty_bytes: s.dirty_bytes });
         };
         Recommendation { nodes: enough, reason: Reason::Fits { window_ms, nodes: enough } }
     }
@@ -640,7 +644,7 @@ impl fmt::Display for Bytes {
     }
 }
 
-/// The samples that [`recommend`] needs: one a second, up to `HISTORY_MS` old.
+/// The samples that [`recommend`] needs: one a second, up to `SAMPLE_AGE_MAX_MS` old.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     samples: Vec<Sample>,
@@ -654,7 +658,7 @@ impl History {
     /// and shrink after a scale-down window.
     pub fn push(&mut self, mut sample: Sample) {
         if let Some(last) = self.samples.last().copied() {
-            if sample.at_ms < last.at_ms || sample.at_ms - last.at_ms > GAP_MS {
+            if sample.at_ms < last.at_ms || sample.at_ms - last.at_ms > SAMPLE_GAP_MAX_MS {
                 self.samples.clear();
             } else if sample.at_ms / 1000 == last.at_ms / 1000 {
                 sample.speed = sample.speed.max(last.speed);
@@ -662,10 +666,10 @@ impl History {
                 self.samples.pop();
             }
         }
-        let old = |s: &Sample| s.at_ms.saturating_add(HISTORY_MS) < sample.at_ms;
+        let old = |s: &Sample| s.at_ms.saturating_add(SAMPLE_AGE_MAX_MS) < sample.at_ms;
         let old = self.samples.partition_point(old);
         // Drop expired samples in batches, because each `drain` moves all the others.
-        if old >= EXPIRED_MAX {
+        if old >= EXPIRED_SAMPLES_MAX {
             self.samples.drain(..old);
         }
         self.samples.push(sample);

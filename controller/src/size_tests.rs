@@ -369,7 +369,7 @@ fn invalid_samples_never_remove_a_node() {
         [(idle, 3), (busy, 3), (Sample { unevictable_bytes: 200 * GB, ..idle }, 5)]
     {
         let case = Case::steady(QUICK, 30, sample);
-        let late = recommend(&case.samples, &[], &QUICK, case.last().at_ms + GAP_MS + 1);
+        let late = recommend(&case.samples, &[], &QUICK, case.last().at_ms + SAMPLE_GAP_MAX_MS + 1);
         assert_eq!(late.nodes, nodes, "an old sample, but its data is there");
     }
     for wrong in [f64::NAN, f64::INFINITY, f64::NEG_INFINITY] {
@@ -395,11 +395,11 @@ fn invalid_samples_never_remove_a_node() {
 
 #[test]
 fn a_history_keeps_one_sample_a_second_for_as_long_as_decisions_need() {
-    let longest = WINDOW_MAX_MS
+    let longest = SCALE_DOWN_WINDOW_MAX_MS
         .max(LAST_NODE_WINDOW_MS)
-        .max(GHOST_WINDOW_MS)
-        .max(ARRIVAL_STARTS * START_MAX_MS);
-    assert!(HISTORY_MS >= longest);
+        .max(EXTRA_HIT_WINDOW_MS)
+        .max(ARRIVAL_TIMEOUT_IN_START_TIMES * NODE_START_MAX_MS);
+    assert!(SAMPLE_AGE_MAX_MS >= longest);
     let mut history = History::default();
     let sample = |at_ms| Sample { at_ms, ..Sample::default() };
     // Five a second.
@@ -407,14 +407,14 @@ fn a_history_keeps_one_sample_a_second_for_as_long_as_decisions_need() {
         history.push(Sample { speed: f64::from(i % 5 == 1), ..sample(i * 200) });
     }
     let (kept, last) = (history.samples(), 19_999 * 200);
-    let needed = HISTORY_MS as usize / 1000 + 1;
-    assert!((needed..needed + EXPIRED_MAX).contains(&kept.len()), "{}", kept.len());
+    let needed = SAMPLE_AGE_MAX_MS as usize / 1000 + 1;
+    assert!((needed..needed + EXPIRED_SAMPLES_MAX).contains(&kept.len()), "{}", kept.len());
     assert!(kept.iter().all(|s| s.speed == 1.0), "the peak of each second");
     assert_eq!(kept.last().map(|s| s.at_ms), Some(last));
 
-    history.push(sample(last + GAP_MS));
+    history.push(sample(last + SAMPLE_GAP_MAX_MS));
     assert!(history.samples().len() > 1_000);
-    history.push(sample(last + 2 * GAP_MS + 1));
+    history.push(sample(last + 2 * SAMPLE_GAP_MAX_MS + 1));
     assert_eq!(history.samples().len(), 1, "a peak may hide in a longer gap");
     history.push(sample(last));
     assert_eq!(history.samples(), [sample(last)], "the clock went back");

@@ -9,32 +9,32 @@ use ebb_metaplane_protocol::{ClusterStatus, JobTotals};
 use std::collections::{HashMap, VecDeque};
 
 /// Time between two samples.
-const SAMPLE_MS: u64 = 1_000;
+const SAMPLE_INTERVAL_MS: u64 = 1_000;
 /// Load is a mean over this time.
-const MEAN_MS: u64 = 3_000;
+const LOAD_AVERAGE_WINDOW_MS: u64 = 3_000;
 /// The assumed throughput of a node, until a busy node has shown a higher one.
-const NODE_BYTES_PER_S: u64 = 500 << 20;
+const ASSUMED_NODE_BYTES_PER_S: u64 = 500 << 20;
 /// A node's throughput and queueing time are meaningful only above this utilization.
 const MEASURABLE_UTILIZATION: f64 = 0.5;
 /// The assumed throughput of S3, until a flush has been measured.
-const S3_BYTES_PER_S: u64 = 50 << 20;
+const ASSUMED_S3_BYTES_PER_S: u64 = 50 << 20;
 /// S3 counts as unreachable for this long after an error.
-const S3_ERROR_MS: u64 = 5_000;
+const S3_UNREACHABLE_AFTER_ERROR_MS: u64 = 5_000;
 /// The assumed time from requesting a node until it serves, until a start has been measured.
-const START_MS: u64 = 2_000;
+const ASSUMED_NODE_START_MS: u64 = 2_000;
 
 /// A node's counters may have been read up to this long before or after its heartbeat's time.
 const REPORT_SKEW_MS: u64 = 500;
 
 /// The hints of at most this many jobs are remembered: those of the newest jobs.
-const HINTS_MAX: usize = 64;
+const HINTED_JOBS_MAX: usize = 64;
 
 /// After this many samples with the same nodes, every node's report reflects its current groups.
-const SETTLED_SAMPLES: usize = 5;
+const SAMPLES_UNTIL_SETTLED: usize = 5;
 
 /// One reading of the counters.
 #[derive(Clone, Debug)]
-struct Reading {
+struct CounterReading {
     at_ms: u64,
     /// Each core's counters, with the time of the heartbeat that reported them.
     cores: HashMap<(NodeId, usize), (u64, CoreStats)>,
@@ -62,14 +62,14 @@ pub struct NodeSupply {
 #[derive(Debug)]
 pub struct Sizer {
     history: History,
-    /// The readings of the last [`MEAN_MS`], and the one before them.
-    readings: VecDeque<Reading>,
+    /// The readings of the last [`LOAD_AVERAGE_WINDOW_MS`], and the one before them.
+    readings: VecDeque<CounterReading>,
     node_bytes_per_s: u64,
     /// The current throughput of clients' reads and writes.
     bytes_per_s: u64,
     s3_bytes_per_s: u64,
     start_ms: u64,
-    hints: Hints,
+    hints: JobHintTracker,
     /// A scale-up in progress: when it began, and the desired number of nodes. It is used to
     /// measure the start time.
     scale_up: Option<(u64, u32)>,
@@ -80,11 +80,11 @@ impl Default for Sizer {
         Self {
             history: History::default(),
             readings: VecDeque::new(),
-            node_bytes_per_s: NODE_BYTES_PER_S,
+            node_bytes_per_s: ASSUMED_NODE_BYTES_PER_S,
             bytes_per_s: 0,
-            s3_bytes_per_s: S3_BYTES_PER_S,
-            start_ms: START_MS,
-            hints: Hints::default(),
+            s3_bytes_per_s: ASSUMED_S3_BYTES_PER_S,
+            start_ms: ASSUMED_NODE_START_MS,
+            hints: JobHintTracker::default(),
             scale_up: None,
         }
     }
@@ -105,11 +105,11 @@ impl Sizer {
             return None;
         };
         let last = self.readings.back().map(|r| r.at_ms);
-        if last.is_some_and(|at| now_ms < at + SAMPLE_MS) {
+        if last.is_some_and(|at| now_ms < at + SAMPLE_INTERVAL_MS) {
             return None;
         }
         let sample = self.sample(status, supply.own_machines, now_ms);
-        let copies = copies(status);
+        let copies = nodes_needed_for_copies(status);
         let asked = match sizing.max {
             0 => (supply.default_max.0.max(sizing.min).max(copies), supply.default_max.1),
             max => (max, Limit::Max),
@@ -153,12 +153,12 @@ impl Sizer {
         let cores = || status.nodes.iter().flat_map(|n| n.cores.iter().map(move |c| (n, c)));
         let ids = || status.nodes.iter().flat_map(|n| (0..n.cores.len()).map(|i| (n.node, i)));
         let beat_ms = |n: &NodeStatus| now_ms.saturating_sub(n.heartbeat_age_ms.unwrap_or(0));
-        let reading = Reading {
+        let reading = CounterReading {
             at_ms: now_ms,
             cores: ids().zip(cores().map(|(node, core)| (beat_ms(node), *core))).collect(),
             flushed_bytes: flushed.map_or(0, |(_, bytes)| *bytes),
         };
-        while self.readings.get(1).is_some_and(|r| r.at_ms + MEAN_MS <= now_ms) {
+        while self.readings.get(1).is_some_and(|r| r.at_ms + LOAD_AVERAGE_WINDOW_MS <= now_ms) {
             self.readings.pop_front();
         }
         let past = self.readings.front().unwrap_or(&reading);
@@ -210,7 +210,8 @@ impl Sizer {
             self.s3_bytes_per_s = stored.max(self.s3_bytes_per_s / 2);
         }
         let errors = status.nodes.iter().map(|n| &n.s3_error).chain([&status.s3_error]);
-        let is_s3_unreachable = errors.flatten().any(|(_, age_ms)| *age_ms < S3_ERROR_MS);
+        let is_s3_unreachable =
+            errors.flatten().any(|(_, age_ms)| *age_ms < S3_UNREACHABLE_AFTER_ERROR_MS);
 
         let sum = |of: fn(&CoreStats) -> u64| cores().map(|(_, core)| of(core)).sum();
         let dirty: u64 = sum(|c| c.dirty_bytes);
@@ -219,8 +220,8 @@ impl Sizer {
         // core would then add more and more nodes, until it reports that it has handed groups over.
         let past_samples = self.history.samples();
         let is_same = |s: &Sample| s.active == active && s.leaving == 0;
-        let is_settled = past_samples.len() >= SETTLED_SAMPLES
-            && past_samples.iter().rev().take(SETTLED_SAMPLES).all(is_same)
+        let is_settled = past_samples.len() >= SAMPLES_UNTIL_SETTLED
+            && past_samples.iter().rev().take(SAMPLES_UNTIL_SETTLED).all(is_same)
             && status.moves.is_empty()
             && status.misplaced() == 0;
         let pressure_bytes = if is_settled {
@@ -262,7 +263,7 @@ fn node_bytes(status: &ClusterStatus) -> Option<u64> {
 
 /// Nodes that dirty data needs: one for each copy. A directory may ask for more copies than the
 /// cluster, and writes need `min_in_sync` of them.
-fn copies(status: &ClusterStatus) -> u32 {
+fn nodes_needed_for_copies(status: &ClusterStatus) -> u32 {
     let of_groups = status.map.groups().map(|(pg, _)| status.map.replicas(pg, status.replicas));
     of_groups.chain([status.replicas, status.min_in_sync]).max().unwrap_or(1).into()
 }
@@ -270,14 +271,14 @@ fn copies(status: &ClusterStatus) -> u32 {
 /// The hints of jobs. The status has only sums over all jobs, so a rise of a sum is taken as a new
 /// job.
 #[derive(Debug, Default)]
-struct Hints {
+struct JobHintTracker {
     known: Option<JobTotals>,
     /// Each new job, with the time when it began. Its `bytes_per_s` and `bytes` are those of the
     /// whole cluster at that time; the growth since then is attributed to the job.
     new: VecDeque<(Job, u64)>,
 }
 
-impl Hints {
+impl JobHintTracker {
     /// The running jobs. `used_bytes_per_s`, `used_bytes`: the cluster's current throughput and
     /// unevictable data.
     fn jobs(
@@ -299,7 +300,7 @@ impl Hints {
         let (speeds, spaces) = (sum(|j| j.hint_bytes_per_s), sum(|j| j.hint_bytes));
         // A job has ended, but the sums don't show which one.
         let has_ended = speeds > now.peak_bytes_per_s || spaces > now.capacity_bytes;
-        if has_ended || self.new.len() > HINTS_MAX {
+        if has_ended || self.new.len() > HINTED_JOBS_MAX {
             self.new.pop_front();
         }
         let since = |(job, began_ms): &(Job, u64)| Job {
@@ -481,7 +482,7 @@ mod tests {
 
     #[test]
     fn a_job_that_announces_its_load_gets_nodes_before_it_has_it() {
-        let speed = 10 * NODE_BYTES_PER_S / 4;
+        let speed = 10 * ASSUMED_NODE_BYTES_PER_S / 4;
         for (start_ms, nodes) in [(60_000, 3), (2_000, 1)] {
             let mut toy = Toy::new(Sizing::default());
             toy.start_ms = Some(start_ms);

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 /// The minimum store size of each core of a memory node.
 const MEMORY_CORE_BYTES_MIN: u64 = 64 << 20;
 /// The memory that a data node uses beyond its configured parts: mostly request bodies of uploads.
-const NODE_OTHER_BYTES: u64 = 64 << 20;
+const NODE_MEMORY_OVERHEAD_BYTES: u64 = 64 << 20;
 
 /// The settings. A key that the file leaves out has its default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,7 +108,7 @@ impl Tuning {
     /// The most memory that a data node may use.
     pub fn node_memory_bytes(&self) -> u64 {
         let buffers = u64::from(self.cores_per_node) * self.arena_bytes;
-        buffers + self.index_bytes + self.dram_bytes + NODE_OTHER_BYTES
+        buffers + self.index_bytes + self.dram_bytes + NODE_MEMORY_OVERHEAD_BYTES
     }
 
     /// Where the gateway listens; at `port` if the setting names none.

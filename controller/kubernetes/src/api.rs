@@ -15,19 +15,19 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Annotation of the StatefulSet: the number of replicas that a controller has set last.
-const WRITTEN: &str = "ebbtide.dev/replicas";
+const REPLICAS_ANNOTATION: &str = "ebbtide.dev/replicas";
 /// Annotation: the chart's `nodes` setting that a controller has applied last.
-pub(crate) const APPLIED: &str = "ebbtide.dev/nodes";
+pub(crate) const NODES_ANNOTATION: &str = "ebbtide.dev/nodes";
 /// Annotation: Helm's uninstall hook has begun.
-pub(crate) const UNINSTALLING: &str = "ebbtide.dev/uninstalling";
+pub(crate) const UNINSTALLING_ANNOTATION: &str = "ebbtide.dev/uninstalling";
 /// The name of the chart's `volumeClaimTemplate`.
-const CLAIM: &str = "state";
+const CLAIM_TEMPLATE_NAME: &str = "state";
 /// A claim that is at most this many seconds older than its pod was created for that pod.
 const CLAIM_AGE_SLACK_S: i64 = 3;
 /// Time limit of a request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Another controller takes the Lease over when it has not been renewed for this long.
-const LEASE: Duration = Duration::from_secs(10);
+const LEASE_DURATION: Duration = Duration::from_secs(10);
 
 pub(crate) struct Api {
     client: kube::Client,
@@ -59,7 +59,7 @@ async fn with_timeout<T>(request: impl Future<Output = kube::Result<T>>) -> Resu
 }
 
 /// Parameters that delete only this object, and no newer object of the same name.
-fn exact_uid(object: &ObjectMeta) -> DeleteParams {
+fn delete_params_for_uid(object: &ObjectMeta) -> DeleteParams {
     let preconditions = Some(Preconditions { uid: object.uid.clone(), resource_version: None });
     DeleteParams { preconditions, ..DeleteParams::default() }
 }
@@ -88,7 +88,7 @@ impl Api {
         Ok(Self { client: kube::Client::try_default().await?, name, pod_name, lease: None })
     }
 
-    fn of<K>(&self) -> kube::Api<K>
+    fn namespaced_api<K>(&self) -> kube::Api<K>
     where
         K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope, DynamicType = ()>,
     {
@@ -97,7 +97,8 @@ impl Api {
 
     /// Reads the StatefulSet, its pods and its claims.
     pub(crate) async fn snapshot(&self) -> Result<Snapshot> {
-        let StatefulSet { metadata, spec, .. } = with_timeout(self.of().get(&self.name)).await?;
+        let StatefulSet { metadata, spec, .. } =
+            with_timeout(self.namespaced_api().get(&self.name)).await?;
         let spec = spec.ok_or("the StatefulSet has no spec")?;
         let labels = spec.selector.match_labels.iter().flatten().map(|(k, v)| format!("{k}={v}"));
         let selected = ListParams::default().labels(&Vec::from_iter(labels).join(","));
@@ -105,8 +106,9 @@ impl Api {
         let set = Set { name: self.name.clone(), replicas, ..Set::default() };
         let mut snapshot =
             Snapshot { set, metadata, pods: BTreeMap::new(), claims: BTreeMap::new() };
-        snapshot.set.written = snapshot.annotation(WRITTEN).and_then(|text| text.parse().ok());
-        for object in with_timeout(self.of::<Pod>().list(&selected)).await? {
+        snapshot.set.written =
+            snapshot.annotation(REPLICAS_ANNOTATION).and_then(|text| text.parse().ok());
+        for object in with_timeout(self.namespaced_api::<Pod>().list(&selected)).await? {
             if let Some(ordinal) =
                 object.metadata.name.as_ref().and_then(|name| snapshot.set.ordinal(name))
             {
@@ -114,8 +116,14 @@ impl Api {
                 snapshot.pods.insert(ordinal, object.metadata);
             }
         }
-        for object in with_timeout(self.of::<PersistentVolumeClaim>().list(&selected)).await? {
-            let pod = object.metadata.name.as_ref().and_then(|n| n.strip_prefix(CLAIM)?.get(1..));
+        for object in
+            with_timeout(self.namespaced_api::<PersistentVolumeClaim>().list(&selected)).await?
+        {
+            let pod = object
+                .metadata
+                .name
+                .as_ref()
+                .and_then(|n| n.strip_prefix(CLAIM_TEMPLATE_NAME)?.get(1..));
             let Some(ordinal) = pod.and_then(|pod| snapshot.set.ordinal(pod)) else { continue };
             let made = |m: &ObjectMeta| Some(m.creation_timestamp.as_ref()?.0.as_second());
             let is_older = made(&object.metadata).map(|s| s + CLAIM_AGE_SLACK_S)
@@ -132,13 +140,14 @@ impl Api {
     }
 
     async fn patch(&self, change: Value) -> Result<()> {
-        let (sets, how) = (self.of::<StatefulSet>(), PatchParams::default());
+        let (sets, how) = (self.namespaced_api::<StatefulSet>(), PatchParams::default());
         with_timeout(sets.patch(&self.name, &how, &Patch::Merge(change))).await.map(drop)
     }
 
     pub(crate) async fn scale(&self, snapshot: &Snapshot, replicas: u32) -> Result<()> {
         let (version, written) = (&snapshot.metadata.resource_version, replicas.to_string());
-        let metadata = json!({ "resourceVersion": version, "annotations": { WRITTEN: written } });
+        let metadata =
+            json!({ "resourceVersion": version, "annotations": { REPLICAS_ANNOTATION: written } });
         self.patch(json!({ "metadata": metadata, "spec": { "replicas": replicas } })).await
     }
 
@@ -151,7 +160,9 @@ impl Api {
         let Some(pod @ ObjectMeta { name: Some(name), .. }) = snapshot.pods.get(&ordinal) else {
             return Ok(());
         };
-        with_timeout(self.of::<Pod>().delete(name, &exact_uid(pod))).await.map(drop)
+        with_timeout(self.namespaced_api::<Pod>().delete(name, &delete_params_for_uid(pod)))
+            .await
+            .map(drop)
     }
 
     pub(crate) async fn delete_claim(&self, snapshot: &Snapshot, ordinal: u32) -> Result<()> {
@@ -159,19 +170,22 @@ impl Api {
         else {
             return Ok(());
         };
-        with_timeout(self.of::<PersistentVolumeClaim>().delete(name, &exact_uid(claim)))
-            .await
-            .map(drop)
+        with_timeout(
+            self.namespaced_api::<PersistentVolumeClaim>()
+                .delete(name, &delete_params_for_uid(claim)),
+        )
+        .await
+        .map(drop)
     }
 
     pub(crate) async fn delete_claims(&self, labels: &str) -> Result<()> {
         let (claims, selected) =
-            (self.of::<PersistentVolumeClaim>(), ListParams::default().labels(labels));
+            (self.namespaced_api::<PersistentVolumeClaim>(), ListParams::default().labels(labels));
         with_timeout(claims.delete_collection(&DeleteParams::default(), &selected)).await.map(drop)
     }
 
     /// Adds a line to `kubectl describe statefulset`.
-    pub(crate) async fn event(
+    pub(crate) async fn create_event(
         &self,
         snapshot: &Snapshot,
         is_warning: bool,
@@ -189,20 +203,20 @@ impl Api {
             "source": { "component": "ebbtide" }, "firstTimestamp": now, "lastTimestamp": now,
             "type": kind, "reason": reason, "message": message,
         }))?;
-        with_timeout(self.of().create(&PostParams::default(), &event)).await.map(drop)
+        with_timeout(self.namespaced_api().create(&PostParams::default(), &event)).await.map(drop)
     }
 
     /// Acquires or renews the Lease; with `keep` false, releases it. Returns `false` if another
     /// controller holds the Lease. If two controllers both believe that they hold it, they may
     /// resize back and forth, but no data is lost.
-    pub(crate) async fn lease(&mut self, keep: bool) -> Result<bool> {
-        let leases = self.of::<Lease>();
+    pub(crate) async fn update_lease(&mut self, keep: bool) -> Result<bool> {
+        let leases = self.namespaced_api::<Lease>();
         let Lease { metadata, spec } = with_timeout(leases.get(&self.name)).await?;
         let version = metadata.resource_version;
         self.lease.take_if(|(seen, _)| *seen != version);
         let age = self.lease.get_or_insert((version.clone(), Instant::now())).1.elapsed();
         let holder = spec.and_then(|spec| spec.holder_identity);
-        if holder.is_some_and(|holder| holder != self.pod_name && age < LEASE) {
+        if holder.is_some_and(|holder| holder != self.pod_name && age < LEASE_DURATION) {
             return Ok(false);
         }
         let change = Patch::Merge(json!({
@@ -210,7 +224,7 @@ impl Api {
             "spec": {
                 "holderIdentity": keep.then_some(&self.pod_name),
                 "renewTime": MicroTime(Timestamp::now()),
-                "leaseDurationSeconds": LEASE.as_secs(),
+                "leaseDurationSeconds": LEASE_DURATION.as_secs(),
             },
         }));
         with_timeout(leases.patch(&self.name, &PatchParams::default(), &change)).await.map(|_| true)

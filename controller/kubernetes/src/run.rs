@@ -2,7 +2,7 @@
 //! the pods that it saw last.
 
 use crate::Result;
-use crate::api::{APPLIED, Api, Snapshot, UNINSTALLING};
+use crate::api::{Api, NODES_ANNOTATION, Snapshot, UNINSTALLING_ANNOTATION};
 use clap::Args;
 use ebb_controller::ControllerError;
 use ebb_controller::pods::Step;
@@ -18,15 +18,15 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Pause between two turns of the loop.
-const TURN: Duration = Duration::from_millis(200);
+const LOOP_PAUSE: Duration = Duration::from_millis(200);
 /// Pause after a turn that had steps to carry out.
-const TURN_BUSY: Duration = Duration::from_millis(50);
+const BUSY_LOOP_PAUSE: Duration = Duration::from_millis(50);
 /// Interval between two polls of the API server. A step that needs a fresh snapshot polls earlier.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A warning that persists gets another event after this time. Kubernetes keeps events for an hour.
-const WARN_EVERY: Duration = Duration::from_secs(1_800);
-/// At most this many warnings get events within [`WARN_EVERY`].
-const WARNINGS_MAX: usize = 64;
+const WARNING_REPEAT_INTERVAL: Duration = Duration::from_secs(1_800);
+/// At most this many warnings get events within [`WARNING_REPEAT_INTERVAL`].
+const WARNING_EVENTS_MAX: usize = 64;
 
 /// The chart's values. They are applied only when they change, so a number from `ebb scale` stays
 /// in effect until then.
@@ -51,10 +51,10 @@ struct Controller {
     meta: MetaClient,
     settings: Settings,
     sizer: Sizer,
-    began: Instant,
+    started_at: Instant,
     /// The last snapshot of the StatefulSet. `None` unless this controller holds the Lease.
     snapshot: Option<Snapshot>,
-    next_poll: Instant,
+    next_poll_at: Instant,
     /// The last poll has failed. Steps that need a fresh snapshot then wait for the next regular
     /// poll.
     is_api_unreachable: bool,
@@ -62,35 +62,35 @@ struct Controller {
     /// This controller has read the cluster's status once, and resumed the cluster if it was down.
     has_resumed: bool,
     /// When each warning last got an event. The key is the warning's text without its numbers.
-    warned: HashMap<String, Instant>,
+    last_warned_at: HashMap<String, Instant>,
 }
 
 pub(crate) async fn run(api: Api, meta: MetaClient, settings: Settings) -> Result<()> {
-    let (mut stop, began) = (signal(SignalKind::terminate())?, Instant::now());
+    let (mut stop, started_at) = (signal(SignalKind::terminate())?, Instant::now());
     let mut controller = Controller {
         api,
         meta,
         settings,
         sizer: Sizer::default(),
-        began,
+        started_at,
         snapshot: None,
-        next_poll: began,
+        next_poll_at: started_at,
         is_api_unreachable: false,
         holds_lease: false,
         has_resumed: false,
-        warned: HashMap::new(),
+        last_warned_at: HashMap::new(),
     };
     loop {
-        let pause = match controller.turn().await {
+        let pause = match controller.run_iteration().await {
             Ok(pause) => pause,
             Err(error) => {
                 tracing::warn!(%error, "this turn failed; trying again");
-                TURN * 2
+                LOOP_PAUSE * 2
             }
         };
         if tokio::time::timeout(pause, stop.recv()).await.is_ok() {
             // Release the Lease, so that the next controller needn't wait until it expires.
-            let _ = controller.api.lease(false).await;
+            let _ = controller.api.update_lease(false).await;
             return Ok(());
         }
     }
@@ -100,7 +100,7 @@ impl Controller {
     /// Renews the Lease, and reads the StatefulSet again. If the API server is unreachable, this
     /// fails, and a controller that held the Lease goes on as its holder, with the old snapshot.
     async fn poll(&mut self) -> Result<()> {
-        let holds_lease = self.api.lease(true).await?;
+        let holds_lease = self.api.update_lease(true).await?;
         if holds_lease != std::mem::replace(&mut self.holds_lease, holds_lease) {
             tracing::info!(holds_lease, "the Lease has changed hands");
             self.sizer = Sizer::default();
@@ -110,41 +110,41 @@ impl Controller {
     }
 
     /// Runs one turn of the loop. Returns the pause before the next turn.
-    async fn turn(&mut self) -> Result<Duration> {
+    async fn run_iteration(&mut self) -> Result<Duration> {
         let mut is_fresh = false;
-        if Instant::now() >= self.next_poll {
+        if Instant::now() >= self.next_poll_at {
             let warn = |error: &_| tracing::warn!(%error, "cannot read the StatefulSet");
             is_fresh = self.poll().await.inspect_err(warn).is_ok();
-            self.next_poll = Instant::now() + POLL_INTERVAL;
+            self.next_poll_at = Instant::now() + POLL_INTERVAL;
             self.is_api_unreachable = !is_fresh;
         }
         if self.snapshot.is_none() {
-            return Ok(TURN);
+            return Ok(LOOP_PAUSE);
         }
         let status = match status(&self.meta).await {
             Ok(status) => status,
             Err(error) => {
                 let why = format!("no metadata server leads; see their pods. {error}");
-                self.warn(is_fresh.then_some(why)).await?;
+                self.create_warning_events(is_fresh.then_some(why)).await?;
                 return Err(error.into());
             }
         };
         if !self.has_resumed && status.is_down {
             // Read the annotation after the status, because the uninstall hook sets it before it
             // shuts the cluster down.
-            if self.api.snapshot().await?.annotation(UNINSTALLING).is_none() {
+            if self.api.snapshot().await?.annotation(UNINSTALLING_ANNOTATION).is_none() {
                 admin(&self.meta, AdminCall::Resume).await?;
             }
         }
         self.has_resumed = true;
         if status.shutting_down || is_fresh && self.apply_settings(&status).await? {
-            return Ok(TURN);
+            return Ok(LOOP_PAUSE);
         }
-        self.size(&status).await?;
+        self.run_auto_sizing(&status).await?;
         if is_fresh {
-            self.warn(status.warnings.clone()).await?;
+            self.create_warning_events(status.warnings.clone()).await?;
         }
-        self.carry_out(&status, is_fresh).await
+        self.plan_and_execute(&status, is_fresh).await
     }
 
     /// Sends the chart's values to the metadata plane, if they have changed or the cluster is new.
@@ -154,7 +154,7 @@ impl Controller {
         let text = nodes.map_or(format!("auto {min} {max}"), |nodes| nodes.to_string());
         let is_new = status.desired_nodes == 0 && status.wake_nodes == 0;
         if !is_new
-            && self.snapshot.as_ref().and_then(|snapshot| snapshot.annotation(APPLIED))
+            && self.snapshot.as_ref().and_then(|snapshot| snapshot.annotation(NODES_ANNOTATION))
                 == Some(&text)
         {
             return Ok(false);
@@ -177,17 +177,20 @@ impl Controller {
         };
         for call in calls {
             if let Err(error) = admin(&self.meta, call).await {
-                self.warn([format!("the chart's `nodes` can't be applied: {error}")]).await?;
+                self.create_warning_events([format!(
+                    "the chart's `nodes` can't be applied: {error}"
+                )])
+                .await?;
                 return Ok(false);
             }
         }
-        self.api.annotate(APPLIED, Some(&text)).await?;
-        self.next_poll = Instant::now();
+        self.api.annotate(NODES_ANNOTATION, Some(&text)).await?;
+        self.next_poll_at = Instant::now();
         Ok(true)
     }
 
     /// Lets automatic sizing choose the number of nodes.
-    async fn size(&mut self, status: &ClusterStatus) -> Result<()> {
+    async fn run_auto_sizing(&mut self, status: &ClusterStatus) -> Result<()> {
         let supply = NodeSupply {
             node_bytes: self.settings.node_bytes,
             default_max: (self.settings.max, Limit::Max),
@@ -195,7 +198,7 @@ impl Controller {
             start_ms: None,
             own_machines: true,
         };
-        let now_ms = self.began.elapsed().as_millis() as u64;
+        let now_ms = self.started_at.elapsed().as_millis() as u64;
         let Some(desired) = self.sizer.recommend(&status.only(Medium::Device), supply, now_ms)
         else {
             return Ok(());
@@ -206,17 +209,21 @@ impl Controller {
     /// Plans the next steps and carries them out. `is_fresh`: the snapshot is from this turn.
     /// Without a fresh snapshot only the nodes' states are changed. Returns the pause before the
     /// next turn.
-    async fn carry_out(&mut self, status: &ClusterStatus, is_fresh: bool) -> Result<Duration> {
-        let Some(snapshot) = &self.snapshot else { return Ok(TURN) };
+    async fn plan_and_execute(
+        &mut self,
+        status: &ClusterStatus,
+        is_fresh: bool,
+    ) -> Result<Duration> {
+        let Some(snapshot) = &self.snapshot else { return Ok(LOOP_PAUSE) };
         let (steps, warnings) = (snapshot.set.plan(status), snapshot.set.warnings());
         if warnings != status.controller_warnings {
             admin(&self.meta, AdminCall::Warn(warnings)).await?;
         }
-        let pause = if steps.is_empty() { TURN } else { TURN_BUSY };
+        let pause = if steps.is_empty() { LOOP_PAUSE } else { BUSY_LOOP_PAUSE };
         for step in steps {
             let needs_snapshot = !matches!(step, Step::Admin(AdminCall::SetNodeState { .. }));
             if needs_snapshot && !self.is_api_unreachable {
-                self.next_poll = Instant::now();
+                self.next_poll_at = Instant::now();
             }
             if needs_snapshot && !is_fresh {
                 continue;
@@ -228,7 +235,9 @@ impl Controller {
                         // The next step still runs. A later turn scales the StatefulSet back to the
                         // number that the cluster wants.
                         Err(ControllerError::Refused(FsError::Invalid(why))) => {
-                            self.api.event(snapshot, true, &format!("cannot scale: {why}")).await?;
+                            self.api
+                                .create_event(snapshot, true, &format!("cannot scale: {why}"))
+                                .await?;
                         }
                         reply => drop(reply?),
                     }
@@ -241,7 +250,7 @@ impl Controller {
                     if pods != snapshot.set.replicas {
                         let why = status.sizing.as_ref().map_or("set by hand", |(_, why)| why);
                         let text = format!("{pods} pods for {} nodes: {why}", status.desired_nodes);
-                        self.api.event(snapshot, false, &text).await?;
+                        self.api.create_event(snapshot, false, &text).await?;
                     }
                 }
             }
@@ -250,14 +259,19 @@ impl Controller {
     }
 
     /// Creates a Kubernetes event for each new warning.
-    async fn warn(&mut self, warnings: impl IntoIterator<Item = String>) -> Result<()> {
+    async fn create_warning_events(
+        &mut self,
+        warnings: impl IntoIterator<Item = String>,
+    ) -> Result<()> {
         let Some(snapshot) = &self.snapshot else { return Ok(()) };
-        self.warned.retain(|_, at| at.elapsed() < WARN_EVERY);
+        self.last_warned_at.retain(|_, at| at.elapsed() < WARNING_REPEAT_INTERVAL);
         for warning in warnings {
             let kind = warning.chars().filter(|c| c.is_alphabetic()).take(80).collect();
-            if self.warned.len() < WARNINGS_MAX && !self.warned.contains_key(&kind) {
-                self.warned.insert(kind, Instant::now());
-                self.api.event(snapshot, true, &warning).await?;
+            if self.last_warned_at.len() < WARNING_EVENTS_MAX
+                && !self.last_warned_at.contains_key(&kind)
+            {
+                self.last_warned_at.insert(kind, Instant::now());
+                self.api.create_event(snapshot, true, &warning).await?;
             }
         }
         Ok(())

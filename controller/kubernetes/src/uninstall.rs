@@ -2,7 +2,7 @@
 //! hook fails, Helm removes nothing, and the cluster keeps running.
 
 use crate::Result;
-use crate::api::{Api, UNINSTALLING};
+use crate::api::{Api, UNINSTALLING_ANNOTATION};
 use clap::Args;
 use ebb_controller::run::status_within;
 use ebb_metaplane_protocol::job::POD_LABEL;
@@ -27,25 +27,25 @@ pub(crate) struct Settings {
 
 pub(crate) async fn uninstall(api: &Api, meta: &MetaClient, settings: &Settings) -> Result<()> {
     // With this annotation no controller resumes the cluster, whose volumes may be deleted soon.
-    api.annotate(UNINSTALLING, Some("true")).await?;
+    api.annotate(UNINSTALLING_ANNOTATION, Some("true")).await?;
     let deadline = Duration::from_secs(settings.deadline);
     let late = "the flush takes longer than uninstall.deadlineSeconds: run `helm uninstall` again";
     let ended = tokio::time::timeout(deadline, shut_down(meta, settings.timeout)).await;
     if let Err(e) = ended.unwrap_or_else(|_| Err(late.into())) {
-        api.annotate(UNINSTALLING, None).await?;
+        api.annotate(UNINSTALLING_ANNOTATION, None).await?;
         return Err(format!("nothing is removed: {e}").into());
     }
     api.delete_claims(&settings.selector).await
 }
 
-fn ebb() -> Result<tokio::process::Command> {
+fn ebb_command() -> Result<tokio::process::Command> {
     let mut command = tokio::process::Command::new(std::env::current_exe()?.with_file_name("ebb"));
     command.kill_on_drop(true);
     Ok(command)
 }
 
 async fn shut_down(meta: &MetaClient, timeout_s: u64) -> Result<()> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         let status = status_within(meta, Duration::from_secs(timeout_s)).await;
         let status =
@@ -56,7 +56,7 @@ async fn shut_down(meta: &MetaClient, timeout_s: u64) -> Result<()> {
             return Ok(());
         } else if mounts.is_empty() {
             break;
-        } else if began.elapsed() >= UNMOUNT_TIMEOUT {
+        } else if started_at.elapsed() >= UNMOUNT_TIMEOUT {
             let mounts = mounts.join("\n");
             return Err(
                 format!("volumes are still mounted; delete their pods first:\n{mounts}").into()
@@ -66,15 +66,15 @@ async fn shut_down(meta: &MetaClient, timeout_s: u64) -> Result<()> {
     }
     // No pod has a volume mounted any more. But a pod's job is still there if the cluster was
     // unreachable when the pod ended.
-    let jobs = ebb()?.args(["--json", "job", "list"]).output().await?.stdout;
+    let jobs = ebb_command()?.args(["--json", "job", "list"]).output().await?.stdout;
     for job in serde_json::from_slice::<Vec<serde_json::Value>>(&jobs)? {
         if let Some(name) = job["name"].as_str().filter(|name| name.starts_with(POD_LABEL)) {
             // If this fails, `ebb down` names the job.
-            ebb()?.args(["job", "end", name]).status().await?;
+            ebb_command()?.args(["job", "end", name]).status().await?;
         }
     }
     // If `ebb down` is killed, the leader undoes the shutdown (R102).
-    let mut down = ebb()?;
+    let mut down = ebb_command()?;
     down.args(["down", "--timeout", &timeout_s.to_string()]);
     match down.status().await?.success() {
         true => Ok(()),

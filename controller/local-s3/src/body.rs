@@ -21,7 +21,7 @@ use s3s::{
 };
 use tokio::task::JoinHandle;
 
-const PIECE_BYTES: u64 = 512 * 1024;
+const READ_PIECE_BYTES: u64 = 512 * 1024;
 
 pub(super) struct FileBody {
     state: ReadState,
@@ -57,7 +57,7 @@ impl Stream for FileBody {
                 ReadState::Done => return Poll::Ready(None),
                 ReadState::Idle(_) if self.at >= self.end => return Poll::Ready(None),
                 ReadState::Idle(file) => {
-                    let (at, length) = (self.at, PIECE_BYTES.min(self.end - self.at));
+                    let (at, length) = (self.at, READ_PIECE_BYTES.min(self.end - self.at));
                     self.state = ReadState::Reading(tokio::task::spawn_blocking(move || {
                         let piece = read_piece(&file, at, length);
                         (file, piece)

@@ -26,17 +26,17 @@ use sha2::{Digest, Sha256};
 use tokio::sync::OwnedMutexGuard;
 
 use super::{
-    durable::{SharedSync, blocking, sync_dir},
+    durable::{SharedDirSync, run_blocking, sync_dir},
     format::{self, FormatError, Head},
     internal,
     listing::{Page, Query, page},
-    stage::{Staged, Staging},
+    stage::{StagedFile, Staging},
     uploads::Uploads,
 };
 
 /// Number of object folders: few, so that parallel small PUTs share their syncs.
-const FOLDERS: usize = 16;
-const LOCKS: usize = 1024;
+const OBJECT_FOLDER_COUNT: usize = 16;
+const KEY_LOCK_COUNT: usize = 1024;
 /// Threads that read headers at the start.
 const SCAN_THREADS: usize = 4;
 
@@ -56,7 +56,7 @@ impl From<&Head> for Entry {
 }
 
 /// An open object. It stays readable and unchanged, whatever happens to its key.
-pub(super) struct Opened {
+pub(super) struct OpenObject {
     pub(super) file: File,
     pub(super) head: Head,
     /// The offset of its body in the file.
@@ -73,23 +73,23 @@ pub(super) struct BucketStore {
     /// Names of files with an invalid header. Their keys may exist.
     damaged: Mutex<HashSet<String>>,
     locks: Vec<Arc<tokio::sync::Mutex<()>>>,
-    folders: Vec<SharedSync>,
+    folders: Vec<SharedDirSync>,
     pub(super) staging: Staging,
     pub(super) uploads: Uploads,
 }
 
-struct Place {
+struct KeyLocation {
     name: String,
     folder: usize,
     lock: usize,
 }
 
-fn place(key: &str) -> Place {
+fn location_of_key(key: &str) -> KeyLocation {
     let digest = Sha256::digest(key.as_bytes());
-    Place {
+    KeyLocation {
         name: hex::encode(digest),
         folder: usize::from(digest[0] >> 4),
-        lock: (usize::from(digest[1]) << 8 | usize::from(digest[2])) % LOCKS,
+        lock: (usize::from(digest[1]) << 8 | usize::from(digest[2])) % KEY_LOCK_COUNT,
     }
 }
 
@@ -104,7 +104,7 @@ pub(super) fn create(root: &Path, name: &str) -> io::Result<()> {
         fs::remove_dir_all(&new)?;
     }
     let objects = new.join("objects");
-    for folder in 0..FOLDERS {
+    for folder in 0..OBJECT_FOLDER_COUNT {
         fs::create_dir_all(objects.join(folder_name(folder)))?;
     }
     fs::create_dir(new.join("tmp"))?;
@@ -116,21 +116,21 @@ pub(super) fn create(root: &Path, name: &str) -> io::Result<()> {
 }
 
 #[derive(Default)]
-struct Scan {
+struct FolderScan {
     index: Index,
     damaged: HashSet<String>,
     /// The (key, upload) pairs of objects from completed uploads.
     completed: HashSet<(String, String)>,
 }
 
-fn scan_folder(objects: &Path, folder: usize) -> io::Result<Scan> {
-    let mut found = Scan::default();
+fn scan_folder(objects: &Path, folder: usize) -> io::Result<FolderScan> {
+    let mut found = FolderScan::default();
     for entry in fs::read_dir(objects.join(folder_name(folder)))? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let read = File::open(&path).map_err(FormatError::from).and_then(|f| format::read(&f));
         match read {
-            Ok((head, _)) if place(&head.key).name == name => {
+            Ok((head, _)) if location_of_key(&head.key).name == name => {
                 if let Some(upload) = &head.upload {
                     found.completed.insert((head.key.clone(), upload.clone()));
                 }
@@ -153,12 +153,12 @@ impl BucketStore {
     /// Reads every header, and removes what a crash left behind. Blocks the thread.
     pub(super) fn open(dir: &Path, name: &str) -> io::Result<Self> {
         let objects = dir.join("objects");
-        let scans: Vec<io::Result<Vec<Scan>>> = std::thread::scope(|scope| {
+        let scans: Vec<io::Result<Vec<FolderScan>>> = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..SCAN_THREADS)
                 .map(|thread| {
                     let objects = &objects;
                     scope.spawn(move || {
-                        (thread..FOLDERS)
+                        (thread..OBJECT_FOLDER_COUNT)
                             .step_by(SCAN_THREADS)
                             .map(|folder| scan_folder(objects, folder))
                             .collect()
@@ -170,7 +170,7 @@ impl BucketStore {
                 .map(|t| t.join().unwrap_or_else(|_| Err(io::Error::other("a scan panicked"))))
                 .collect()
         });
-        let mut all = Scan::default();
+        let mut all = FolderScan::default();
         for scans in scans {
             for mut scan in scans? {
                 all.index.append(&mut scan.index);
@@ -184,9 +184,9 @@ impl BucketStore {
             created_ns: ebb_bucket::Timestamp::from(created).0,
             index: RwLock::new(all.index),
             damaged: Mutex::new(all.damaged),
-            locks: (0..LOCKS).map(|_| Arc::default()).collect(),
-            folders: (0..FOLDERS)
-                .map(|folder| SharedSync::new(objects.join(folder_name(folder))))
+            locks: (0..KEY_LOCK_COUNT).map(|_| Arc::default()).collect(),
+            folders: (0..OBJECT_FOLDER_COUNT)
+                .map(|folder| SharedDirSync::new(objects.join(folder_name(folder))))
                 .collect(),
             objects,
             staging: Staging::open(dir.join("tmp"))?,
@@ -194,11 +194,11 @@ impl BucketStore {
         })
     }
 
-    fn path(&self, place: &Place) -> PathBuf {
+    fn path(&self, place: &KeyLocation) -> PathBuf {
         self.objects.join(folder_name(place.folder)).join(&place.name)
     }
 
-    async fn lock(&self, place: &Place) -> OwnedMutexGuard<()> {
+    async fn lock(&self, place: &KeyLocation) -> OwnedMutexGuard<()> {
         Arc::clone(&self.locks[place.lock]).lock_owned().await
     }
 
@@ -211,7 +211,7 @@ impl BucketStore {
     }
 
     /// The key's entry in the index. An error if the key's file is damaged.
-    fn current(&self, key: &str, place: &Place) -> S3Result<Option<Entry>> {
+    fn index_entry(&self, key: &str, place: &KeyLocation) -> S3Result<Option<Entry>> {
         let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
         match index.get(key.as_bytes()) {
             Some(entry) => Ok(Some(entry.clone())),
@@ -220,10 +220,10 @@ impl BucketStore {
         }
     }
 
-    fn check(
+    fn check_conditions(
         &self,
         key: &str,
-        place: &Place,
+        place: &KeyLocation,
         if_match: Option<&ETagCondition>,
         if_none_match: Option<&ETagCondition>,
     ) -> S3Result<()> {
@@ -232,7 +232,7 @@ impl BucketStore {
             // deleted.
             return Ok(());
         }
-        let current = self.current(key, place)?;
+        let current = self.index_entry(key, place)?;
         check_write(current.as_ref().map(|e| &*e.etag), if_match, if_none_match)
     }
 
@@ -244,26 +244,26 @@ impl BucketStore {
         if_match: Option<&ETagCondition>,
         if_none_match: Option<&ETagCondition>,
     ) -> S3Result<()> {
-        let place = place(key);
+        let place = location_of_key(key);
         let _guard = self.lock(&place).await;
-        self.check(key, &place, if_match, if_none_match)
+        self.check_conditions(key, &place, if_match, if_none_match)
     }
 
     /// Makes a staged file the object of its key, if the condition holds.
     pub(super) async fn commit(
         self: &Arc<Self>,
-        staged: Staged,
+        staged: StagedFile,
         if_match: Option<ETagCondition>,
         if_none_match: Option<ETagCondition>,
     ) -> S3Result<Entry> {
         let this = Arc::clone(self);
-        to_the_end(async move {
+        run_to_completion(async move {
             let key = staged.head.key.clone();
-            let place = place(&key);
+            let place = location_of_key(&key);
             let _guard = this.lock(&place).await;
-            this.check(&key, &place, if_match.as_ref(), if_none_match.as_ref())?;
+            this.check_conditions(&key, &place, if_match.as_ref(), if_none_match.as_ref())?;
             let path = this.path(&place);
-            let head = blocking(move || staged.rename(&path))
+            let head = run_blocking(move || staged.rename(&path))
                 .await
                 .map_err(|e| internal("name an object", e))?;
             this.folders[place.folder].sync().await.map_err(|e| internal("sync a folder", e))?;
@@ -283,12 +283,12 @@ impl BucketStore {
         if_match: Option<ETagCondition>,
     ) -> S3Result<bool> {
         let this = Arc::clone(self);
-        to_the_end(async move {
-            let place = place(&key);
+        run_to_completion(async move {
+            let place = location_of_key(&key);
             let _guard = this.lock(&place).await;
-            this.check(&key, &place, if_match.as_ref(), None)?;
+            this.check_conditions(&key, &place, if_match.as_ref(), None)?;
             let path = this.path(&place);
-            let existed = blocking(move || match fs::remove_file(&path) {
+            let existed = run_blocking(move || match fs::remove_file(&path) {
                 Ok(()) => Ok(true),
                 Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
                 Err(e) => Err(e),
@@ -306,20 +306,20 @@ impl BucketStore {
     }
 
     /// Opens a key's object, and compares its header with the index.
-    pub(super) async fn open_object(&self, key: &str) -> S3Result<Opened> {
-        let place = place(key);
+    pub(super) async fn open_object(&self, key: &str) -> S3Result<OpenObject> {
+        let place = location_of_key(key);
         let guard = self.lock(&place).await;
-        let Some(entry) = self.current(key, &place)? else {
+        let Some(entry) = self.index_entry(key, &place)? else {
             return Err(s3_error!(NoSuchKey, "The specified key does not exist."));
         };
         let path = self.path(&place);
         let wanted = key.to_owned();
-        let opened = blocking(move || {
+        let opened = run_blocking(move || {
             let _guard = guard;
             let file = File::open(&path)?;
             match format::read(&file) {
                 Ok((head, offset)) if head.key == wanted && *head.etag == *entry.etag => {
-                    Ok(Opened { file, head, offset })
+                    Ok(OpenObject { file, head, offset })
                 }
                 Ok(_) => Err(io::Error::other("the file does not match the index")),
                 Err(e) => Err(io::Error::other(e)),
@@ -342,7 +342,7 @@ fn damaged(key: &str) -> S3Error {
 }
 
 /// Runs a mutation to its end, even if its request is dropped.
-pub(super) async fn to_the_end<T: Send + 'static>(
+pub(super) async fn run_to_completion<T: Send + 'static>(
     work: impl Future<Output = S3Result<T>> + Send + 'static,
 ) -> S3Result<T> {
     match tokio::spawn(work).await {

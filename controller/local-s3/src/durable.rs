@@ -18,7 +18,7 @@ use std::{
 use tokio::sync::Mutex;
 
 /// Runs file work on a blocking thread, to its end, even if the caller goes away.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
@@ -29,45 +29,45 @@ pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
 }
 
 /// A folder whose syncs are shared.
-pub(super) struct SharedSync {
+pub(super) struct SharedDirSync {
     path: PathBuf,
-    asked: AtomicU64,
+    syncs_requested: AtomicU64,
     /// The highest value of `asked` that a finished sync covers.
     done: Arc<Mutex<u64>>,
-    poisoned: Arc<AtomicBool>,
+    has_failed: Arc<AtomicBool>,
 }
 
-impl SharedSync {
+impl SharedDirSync {
     pub(super) fn new(path: PathBuf) -> Self {
         Self {
             path,
-            asked: AtomicU64::new(0),
+            syncs_requested: AtomicU64::new(0),
             done: Arc::default(),
-            poisoned: Arc::new(AtomicBool::new(false)),
+            has_failed: Arc::new(AtomicBool::new(false)),
         }
     }
 
     /// Returns when every earlier change in the folder is durable.
     pub(super) async fn sync(&self) -> io::Result<()> {
         // The caller made its change before this line, so each sync that starts later covers it.
-        let ticket = self.asked.fetch_add(1, Ordering::SeqCst) + 1;
+        let ticket = self.syncs_requested.fetch_add(1, Ordering::SeqCst) + 1;
         let mut done = Arc::clone(&self.done).lock_owned().await;
-        if self.poisoned.load(Ordering::SeqCst) {
+        if self.has_failed.load(Ordering::SeqCst) {
             return Err(io::Error::other("an earlier sync of this folder failed"));
         }
         if *done >= ticket {
             return Ok(());
         }
-        let covers = self.asked.load(Ordering::SeqCst);
-        let (path, poisoned) = (self.path.clone(), Arc::clone(&self.poisoned));
+        let covers = self.syncs_requested.load(Ordering::SeqCst);
+        let (path, has_failed) = (self.path.clone(), Arc::clone(&self.has_failed));
         // The task takes the lock, so a dropped caller does not let a second sync start early.
-        blocking(move || match sync_dir(&path) {
+        run_blocking(move || match sync_dir(&path) {
             Ok(()) => {
                 *done = covers;
                 Ok(())
             }
             Err(e) => {
-                poisoned.store(true, Ordering::SeqCst);
+                has_failed.store(true, Ordering::SeqCst);
                 Err(e)
             }
         })

@@ -22,10 +22,10 @@ use ebb_bucket::Metadata;
 
 const MAGIC: &[u8; 8] = b"EBBS3OBJ";
 const VERSION: u32 = 1;
-const FIXED_BYTES: usize = 24;
+const FIXED_HEADER_BYTES: usize = 24;
 /// Room for an etag and two numbers, which are unknown at the start.
-const SLACK_BYTES: usize = 128;
-const ALIGN_BYTES: usize = 256;
+const HEADER_SLACK_BYTES: usize = 128;
+const BODY_ALIGN_BYTES: usize = 256;
 /// The longest header. A key has up to 1 KiB and metadata 8 KiB; each byte takes up to six in JSON.
 const HEADER_BYTES_MAX: usize = 64 * 1024;
 /// Size of the first read of a header; most headers fit.
@@ -62,7 +62,8 @@ pub(super) enum FormatError {
 /// The offset of the body for this header, with room for etag and size.
 pub(super) fn reserve(head: &Head) -> io::Result<u32> {
     let json = serde_json::to_vec(head)?.len();
-    let offset = (FIXED_BYTES + json + SLACK_BYTES).next_multiple_of(ALIGN_BYTES);
+    let offset =
+        (FIXED_HEADER_BYTES + json + HEADER_SLACK_BYTES).next_multiple_of(BODY_ALIGN_BYTES);
     match u32::try_from(offset) {
         Ok(offset) if (offset as usize) <= HEADER_BYTES_MAX => Ok(offset),
         _ => Err(io::Error::new(io::ErrorKind::InvalidInput, "header too large")),
@@ -110,7 +111,7 @@ pub(super) fn read(file: &File) -> Result<(Head, u64), FormatError> {
     else {
         return Err(FormatError::Damaged("shorter than a header".into()));
     };
-    let (offset, end) = (offset as usize, FIXED_BYTES + json_length as usize);
+    let (offset, end) = (offset as usize, FIXED_HEADER_BYTES + json_length as usize);
     if offset > HEADER_BYTES_MAX || end > offset || offset as u64 > length {
         return Err(FormatError::Damaged(format!(
             "header {end}, body offset {offset}, file {length}"
@@ -120,7 +121,7 @@ pub(super) fn read(file: &File) -> Result<(Head, u64), FormatError> {
         bytes.resize(end, 0);
         file.read_exact_at(&mut bytes, 0)?;
     }
-    let (fixed, json) = (&bytes[..20], &bytes[FIXED_BYTES..end]);
+    let (fixed, json) = (&bytes[..20], &bytes[FIXED_HEADER_BYTES..end]);
     if checksum(fixed, json) != crc {
         return Err(FormatError::Damaged("checksum of the header".into()));
     }
@@ -168,13 +169,13 @@ mod tests {
     fn headers_round_trip() {
         let (found, offset) = read(&file(&head(), b"hello")).expect("valid");
         assert_eq!(found, head());
-        assert_eq!(offset % ALIGN_BYTES as u64, 0);
+        assert_eq!(offset % BODY_ALIGN_BYTES as u64, 0);
     }
 
     #[test]
     fn every_flipped_byte_of_the_header_is_noticed() {
         let whole = file(&head(), b"hello");
-        let json_end = FIXED_BYTES + serde_json::to_vec(&head()).expect("json").len();
+        let json_end = FIXED_HEADER_BYTES + serde_json::to_vec(&head()).expect("json").len();
         for at in 0..json_end as u64 {
             let mut byte = [0];
             whole.read_exact_at(&mut byte, at).expect("read");

@@ -15,13 +15,13 @@ pub(super) struct Query<'a> {
     pub(super) prefix: &'a str,
     /// Empty: no delimiter.
     pub(super) delimiter: &'a str,
-    pub(super) after: After,
+    pub(super) after: ListingStart,
     pub(super) max: usize,
 }
 
 /// Where a page starts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) enum After {
+pub(super) enum ListingStart {
     #[default]
     Start,
     Key(String),
@@ -29,21 +29,21 @@ pub(super) enum After {
     Group(String),
 }
 
-impl After {
+impl ListingStart {
     /// The continuation token, which clients cannot read.
     pub(super) fn to_token(&self) -> Option<String> {
         match self {
-            After::Start => None,
-            After::Key(key) => Some(hex::encode(format!("k{key}"))),
-            After::Group(group) => Some(hex::encode(format!("g{group}"))),
+            ListingStart::Start => None,
+            ListingStart::Key(key) => Some(hex::encode(format!("k{key}"))),
+            ListingStart::Group(group) => Some(hex::encode(format!("g{group}"))),
         }
     }
 
     pub(super) fn from_token(token: &str) -> Option<Self> {
         let text = String::from_utf8(hex::decode(token).ok()?).ok()?;
         match text.as_bytes().first()? {
-            b'k' => Some(After::Key(text[1..].to_owned())),
-            b'g' => Some(After::Group(text[1..].to_owned())),
+            b'k' => Some(ListingStart::Key(text[1..].to_owned())),
+            b'g' => Some(ListingStart::Group(text[1..].to_owned())),
             _ => None,
         }
     }
@@ -54,12 +54,12 @@ pub(super) struct Page<T> {
     pub(super) entries: Vec<(String, T)>,
     pub(super) groups: Vec<String>,
     /// The start of the next page, if there is one.
-    pub(super) next: Option<After>,
+    pub(super) next: Option<ListingStart>,
 }
 
 /// The smallest byte string above all that begin with `prefix`. UTF-8 has no byte 0xFF, so the last
 /// byte can always be increased.
-fn past(prefix: &str) -> Option<Vec<u8>> {
+fn first_key_after_prefix(prefix: &str) -> Option<Vec<u8>> {
     let mut bytes = prefix.as_bytes().to_vec();
     *bytes.last_mut()? += 1;
     Some(bytes)
@@ -76,24 +76,24 @@ fn group_of<'k>(key: &'k str, query: &Query<'_>) -> Option<&'k str> {
 }
 
 /// The start after a `marker` of the old listing API; a group's marker is after the group.
-pub(super) fn after_marker(marker: &str, prefix: &str, delimiter: &str) -> After {
+pub(super) fn after_marker(marker: &str, prefix: &str, delimiter: &str) -> ListingStart {
     let query = Query { prefix, delimiter, ..Query::default() };
     if marker.is_empty() {
-        After::Start
+        ListingStart::Start
     } else if marker.starts_with(prefix) && group_of(marker, &query) == Some(marker) {
-        After::Group(marker.to_owned())
+        ListingStart::Group(marker.to_owned())
     } else {
-        After::Key(marker.to_owned())
+        ListingStart::Key(marker.to_owned())
     }
 }
 
 pub(super) fn page<T: Clone>(index: &BTreeMap<Vec<u8>, T>, query: &Query<'_>) -> Page<T> {
     let mut found = Page { entries: Vec::new(), groups: Vec::new(), next: None };
-    let mut last = After::Start;
+    let mut last = ListingStart::Start;
     let mut from = match &query.after {
-        After::Start => Unbounded,
-        After::Key(key) => Excluded(key.clone().into_bytes()),
-        After::Group(group) => past(group).map_or(Unbounded, Included),
+        ListingStart::Start => Unbounded,
+        ListingStart::Key(key) => Excluded(key.clone().into_bytes()),
+        ListingStart::Group(group) => first_key_after_prefix(group).map_or(Unbounded, Included),
     };
     let first = Included(query.prefix.as_bytes().to_vec());
     let begins_before = match &from {
@@ -121,12 +121,12 @@ pub(super) fn page<T: Clone>(index: &BTreeMap<Vec<u8>, T>, query: &Query<'_>) ->
         match group_of(key, query) {
             Some(group) => {
                 found.groups.push(group.to_owned());
-                last = After::Group(group.to_owned());
-                from = past(group).map_or(Unbounded, Included);
+                last = ListingStart::Group(group.to_owned());
+                from = first_key_after_prefix(group).map_or(Unbounded, Included);
             }
             None => {
                 found.entries.push((key.to_owned(), value.clone()));
-                last = After::Key(key.to_owned());
+                last = ListingStart::Key(key.to_owned());
                 from = Excluded(key.as_bytes().to_vec());
             }
         }
@@ -184,7 +184,7 @@ mod tests {
             let prefix = ["", "k", "ka", "k/", "ké"][random.below(5) as usize];
             let delimiter = ["", "/", "//", "é"][random.below(4) as usize];
             let max = 1 + random.below(5) as usize;
-            let mut query = Query { prefix, delimiter, after: After::Start, max };
+            let mut query = Query { prefix, delimiter, after: ListingStart::Start, max };
             let wanted = reference(&keys, &query);
             let mut got: Vec<(String, bool)> = Vec::new();
             let mut pages = 0;
@@ -200,7 +200,7 @@ mod tests {
                 assert!(pages <= keys.len() + 1, "seed {seed}: does not end");
                 let Some(after) = page.next else { break };
                 let token = after.to_token().expect("a token");
-                query.after = After::from_token(&token).expect("our own token");
+                query.after = ListingStart::from_token(&token).expect("our own token");
             }
             assert_eq!(got, wanted, "seed {seed} prefix {prefix:?} delimiter {delimiter:?} {max}");
         }
@@ -210,17 +210,18 @@ mod tests {
     fn start_after_a_key_inside_a_group_still_shows_the_group() {
         let index: BTreeMap<Vec<u8>, ()> =
             ["a/1", "a/2", "b"].map(|k| (k.as_bytes().to_vec(), ())).into();
-        let query = Query { delimiter: "/", after: After::Key("a/1".into()), max: 10, prefix: "" };
+        let query =
+            Query { delimiter: "/", after: ListingStart::Key("a/1".into()), max: 10, prefix: "" };
         let found = page(&index, &query);
         assert_eq!(found.groups, ["a/"]);
-        assert_eq!(after_marker("a/", "", "/"), After::Group("a/".into()));
-        assert_eq!(after_marker("a/1", "", "/"), After::Key("a/1".into()));
+        assert_eq!(after_marker("a/", "", "/"), ListingStart::Group("a/".into()));
+        assert_eq!(after_marker("a/1", "", "/"), ListingStart::Key("a/1".into()));
     }
 
     #[test]
     fn foreign_tokens_are_refused() {
         for bad in ["", "zz", "00", hex::encode("x").as_str(), hex::encode([b'k', 0xFF]).as_str()] {
-            assert_eq!(After::from_token(bad), None, "{bad}");
+            assert_eq!(ListingStart::from_token(bad), None, "{bad}");
         }
     }
 }

@@ -15,12 +15,12 @@ use s3s::{
 };
 
 use super::{
-    bucket::Opened,
+    bucket::OpenObject,
     format::Head,
     now_ns,
-    objects::{body_length, signed, stored_headers, strong, timestamp, user_metadata},
-    service::{PAGE_MAX, Service, page_size},
-    stage::{BODY_BYTES_MAX, Claims, Source},
+    objects::{body_length, size_as_i64, stored_headers, strong_etag, timestamp, user_metadata},
+    service::{PAGE_ENTRIES_MAX, Service, page_size},
+    stage::{BODY_BYTES_MAX, DeclaredBodyInfo, Source},
 };
 use ebb_bucket::PART_NUMBER_MAX;
 
@@ -74,7 +74,7 @@ impl Service {
         let number = part_number(input.part_number)?;
         let bucket = self.store.bucket(&input.bucket)?;
         let upload = bucket.uploads.find(&input.key, &input.upload_id)?;
-        let claims = Claims {
+        let claims = DeclaredBodyInfo {
             length,
             md5: input.content_md5,
             checksum: Checksum {
@@ -89,8 +89,10 @@ impl Service {
         };
         let staged = bucket.staging.receive(part_head(&input.key), input.body, claims).await?;
         let entry = upload.put_part(number, staged).await?;
-        let output =
-            UploadPartOutput { e_tag: Some(strong(&entry.etag)), ..UploadPartOutput::default() };
+        let output = UploadPartOutput {
+            e_tag: Some(strong_etag(&entry.etag)),
+            ..UploadPartOutput::default()
+        };
         Ok(S3Response::new(output))
     }
 
@@ -108,7 +110,7 @@ impl Service {
             if_modified_since: input.copy_source_if_modified_since.as_ref(),
             if_unmodified_since: input.copy_source_if_unmodified_since.as_ref(),
         };
-        let Opened { file, head: source, offset } =
+        let OpenObject { file, head: source, offset } =
             self.open_source(&input.copy_source, conditions).await?;
         let range = match &input.copy_source_range {
             None => 0..source.size,
@@ -125,7 +127,7 @@ impl Service {
         let staged = bucket.staging.assemble(part_head(&input.key), body, true).await?;
         let entry = upload.put_part(number, staged).await?;
         let result = CopyPartResult {
-            e_tag: Some(strong(&entry.etag)),
+            e_tag: Some(strong_etag(&entry.etag)),
             last_modified: Some(timestamp(entry.modified_ns)),
             ..CopyPartResult::default()
         };
@@ -159,7 +161,7 @@ impl Service {
             location: Some(format!("/{}/{}", input.bucket, url_encode(&input.key))),
             bucket: Some(input.bucket),
             key: Some(input.key),
-            e_tag: Some(strong(&entry.etag)),
+            e_tag: Some(strong_etag(&entry.etag)),
             ..CompleteMultipartUploadOutput::default()
         };
         Ok(S3Response::new(output))
@@ -196,8 +198,8 @@ impl Service {
                     .into_iter()
                     .map(|(n, part)| Part {
                         part_number: Some(number(n)),
-                        e_tag: Some(strong(&part.etag)),
-                        size: Some(signed(part.size)),
+                        e_tag: Some(strong_etag(&part.etag)),
+                        size: Some(size_as_i64(part.size)),
                         last_modified: Some(timestamp(part.modified_ns)),
                         ..Part::default()
                     })
@@ -206,7 +208,7 @@ impl Service {
             bucket: Some(input.bucket),
             key: Some(input.key),
             upload_id: Some(input.upload_id),
-            max_parts: Some(i32::try_from(max).unwrap_or(PAGE_MAX)),
+            max_parts: Some(i32::try_from(max).unwrap_or(PAGE_ENTRIES_MAX)),
             part_number_marker: Some(marker),
             is_truncated: Some(truncated),
             ..ListPartsOutput::default()
@@ -250,7 +252,7 @@ impl Service {
             key_marker: input.key_marker.as_deref().map(text),
             upload_id_marker: input.upload_id_marker,
             encoding_type: input.encoding_type,
-            max_uploads: Some(i32::try_from(max).unwrap_or(PAGE_MAX)),
+            max_uploads: Some(i32::try_from(max).unwrap_or(PAGE_ENTRIES_MAX)),
             is_truncated: Some(truncated),
             ..ListMultipartUploadsOutput::default()
         };

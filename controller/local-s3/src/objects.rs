@@ -20,11 +20,11 @@ use s3s::{
 
 use super::{
     body::FileBody,
-    bucket::Opened,
+    bucket::OpenObject,
     format::Head,
     now_ns,
     service::Service,
-    stage::{BODY_BYTES_MAX, Claims, Source},
+    stage::{BODY_BYTES_MAX, DeclaredBodyInfo, Source},
 };
 
 /// User metadata at most, names and values together. AWS allows 2 KiB.
@@ -36,12 +36,12 @@ pub(super) fn timestamp(ns: i64) -> Timestamp {
     Timestamp::from(time.unwrap_or(time::OffsetDateTime::UNIX_EPOCH))
 }
 
-pub(super) fn strong(etag: &str) -> ETag {
+pub(super) fn strong_etag(etag: &str) -> ETag {
     ETag::Strong(etag.to_owned())
 }
 
 /// Converts a size to the signed number that S3 uses. No real size is too large for it.
-pub(super) fn signed(size: u64) -> i64 {
+pub(super) fn size_as_i64(size: u64) -> i64 {
     i64::try_from(size).unwrap_or(i64::MAX)
 }
 
@@ -56,7 +56,7 @@ pub(super) fn user_metadata(given: Option<s3s::dto::Metadata>) -> S3Result<Metad
 }
 
 /// Headers that describe the content: a copy keeps them, unless it has metadata of its own.
-const OF_CONTENT: [&str; 6] = [
+const CONTENT_HEADERS: [&str; 6] = [
     "content-type",
     "cache-control",
     "content-disposition",
@@ -65,13 +65,13 @@ const OF_CONTENT: [&str; 6] = [
     "expires",
 ];
 /// Headers that a copy never takes from its source.
-const OF_REQUEST: [&str; 2] = ["x-amz-website-redirect-location", "x-amz-storage-class"];
+const UNCOPIED_HEADERS: [&str; 2] = ["x-amz-website-redirect-location", "x-amz-storage-class"];
 /// Tags in the form of a request: `name=value&…`, percent-encoded.
-const TAGGING: &str = "x-amz-tagging";
+const TAGGING_HEADER: &str = "x-amz-tagging";
 
 /// Returns the headers of a request that are stored with the object.
 pub(super) fn stored_headers(given: &HeaderMap) -> BTreeMap<String, String> {
-    let names = OF_CONTENT.into_iter().chain(OF_REQUEST).chain([TAGGING]);
+    let names = CONTENT_HEADERS.into_iter().chain(UNCOPIED_HEADERS).chain([TAGGING_HEADER]);
     let kept = names.filter_map(|name| {
         let values = given.get_all(name).iter().filter_map(|value| value.to_str().ok());
         let parts = values.flat_map(|value| value.split(','));
@@ -92,8 +92,8 @@ fn copied_headers(
     let mut given = stored_headers(request);
     let replaces_tags =
         request.get("x-amz-tagging-directive").is_some_and(|value| value == "REPLACE");
-    let kept = OF_CONTENT.into_iter().filter(|_| !replaces_metadata);
-    for name in kept.chain((!replaces_tags).then_some(TAGGING)) {
+    let kept = CONTENT_HEADERS.into_iter().filter(|_| !replaces_metadata);
+    for name in kept.chain((!replaces_tags).then_some(TAGGING_HEADER)) {
         match source.remove(name) {
             Some(value) => given.insert(name.to_owned(), value),
             None => given.remove(name),
@@ -104,7 +104,7 @@ fn copied_headers(
 
 /// An object's tags.
 pub(super) fn tags_of(headers: &BTreeMap<String, String>) -> Vec<Tag> {
-    let text = headers.get(TAGGING).map_or("", String::as_str);
+    let text = headers.get(TAGGING_HEADER).map_or("", String::as_str);
     let pairs = text.split('&').filter(|pair| !pair.is_empty());
     let tag = |pair: &str| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -114,10 +114,10 @@ pub(super) fn tags_of(headers: &BTreeMap<String, String>) -> Vec<Tag> {
 }
 
 /// The stored headers in the form of a reply.
-fn shown_headers(kept: &BTreeMap<String, String>) -> HeaderMap {
+fn reply_headers(kept: &BTreeMap<String, String>) -> HeaderMap {
     let mut shown = HeaderMap::new();
     shown.insert(CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE_DEFAULT));
-    for (name, value) in kept.iter().filter(|(name, _)| *name != TAGGING) {
+    for (name, value) in kept.iter().filter(|(name, _)| *name != TAGGING_HEADER) {
         let (name, value) = (HeaderName::try_from(name), HeaderValue::try_from(value));
         if let (Ok(name), Ok(value)) = (name, value) {
             shown.insert(name, value);
@@ -137,7 +137,7 @@ pub(super) fn body_length<T>(req: &S3Request<T>, content_length: Option<i64>) ->
 }
 
 /// The range of the reply, and whether the request asked for a range.
-fn resolve(range: Option<&Range>, size: u64) -> S3Result<(std::ops::Range<u64>, bool)> {
+fn resolve_range(range: Option<&Range>, size: u64) -> S3Result<(std::ops::Range<u64>, bool)> {
     match range {
         None => Ok((0..size, false)),
         Some(range) => match range.check(size) {
@@ -171,7 +171,7 @@ impl Service {
             headers,
             upload: None,
         };
-        let claims = Claims {
+        let claims = DeclaredBodyInfo {
             length,
             md5: input.content_md5,
             checksum: Checksum {
@@ -187,7 +187,7 @@ impl Service {
         let staged = bucket.staging.receive(head, input.body, claims).await?;
         let entry = bucket.commit(staged, if_match, if_none_match).await?;
         let output =
-            PutObjectOutput { e_tag: Some(strong(&entry.etag)), ..PutObjectOutput::default() };
+            PutObjectOutput { e_tag: Some(strong_etag(&entry.etag)), ..PutObjectOutput::default() };
         Ok(S3Response::new(output))
     }
 
@@ -196,7 +196,7 @@ impl Service {
         bucket: &str,
         key: &str,
         conditions: ReadConditions<'_>,
-    ) -> S3Result<Opened> {
+    ) -> S3Result<OpenObject> {
         let opened = self.store.bucket(bucket)?.open_object(key).await?;
         let head = &opened.head;
         conditions.check(&head.etag, head.modified_ns, S3ErrorCode::NotModified)?;
@@ -214,15 +214,15 @@ impl Service {
             if_modified_since: input.if_modified_since.as_ref(),
             if_unmodified_since: input.if_unmodified_since.as_ref(),
         };
-        let Opened { file, head, offset } =
+        let OpenObject { file, head, offset } =
             self.open(&input.bucket, &input.key, conditions).await?;
-        let (range, partial) = resolve(input.range.as_ref(), head.size)?;
-        let headers = shown_headers(&head.headers);
+        let (range, partial) = resolve_range(input.range.as_ref(), head.size)?;
+        let headers = reply_headers(&head.headers);
         let output = GetObjectOutput {
             accept_ranges: Some("bytes".to_owned()),
-            content_length: Some(signed(range.end - range.start)),
+            content_length: Some(size_as_i64(range.end - range.start)),
             content_range: partial.then(|| content_range(&range, head.size)),
-            e_tag: Some(strong(&head.etag)),
+            e_tag: Some(strong_etag(&head.etag)),
             last_modified: Some(timestamp(head.modified_ns)),
             metadata: Some(head.metadata.into_iter().collect()),
             body: Some(StreamingBlob::new(FileBody::new(
@@ -246,14 +246,14 @@ impl Service {
             if_modified_since: input.if_modified_since.as_ref(),
             if_unmodified_since: input.if_unmodified_since.as_ref(),
         };
-        let Opened { head, .. } = self.open(&input.bucket, &input.key, conditions).await?;
-        let (range, partial) = resolve(input.range.as_ref(), head.size)?;
-        let headers = shown_headers(&head.headers);
+        let OpenObject { head, .. } = self.open(&input.bucket, &input.key, conditions).await?;
+        let (range, partial) = resolve_range(input.range.as_ref(), head.size)?;
+        let headers = reply_headers(&head.headers);
         let output = HeadObjectOutput {
             accept_ranges: Some("bytes".to_owned()),
-            content_length: Some(signed(range.end - range.start)),
+            content_length: Some(size_as_i64(range.end - range.start)),
             content_range: partial.then(|| content_range(&range, head.size)),
-            e_tag: Some(strong(&head.etag)),
+            e_tag: Some(strong_etag(&head.etag)),
             last_modified: Some(timestamp(head.modified_ns)),
             metadata: Some(head.metadata.into_iter().collect()),
             ..HeadObjectOutput::default()
@@ -266,7 +266,7 @@ impl Service {
         &self,
         source: &CopySource,
         conditions: ReadConditions<'_>,
-    ) -> S3Result<Opened> {
+    ) -> S3Result<OpenObject> {
         let CopySource::Bucket { bucket, key, version_id: None } = source else {
             return Err(s3_error!(NotImplemented, "a copy source must be bucket/key"));
         };
@@ -296,7 +296,7 @@ impl Service {
             if_modified_since: input.copy_source_if_modified_since.as_ref(),
             if_unmodified_since: input.copy_source_if_unmodified_since.as_ref(),
         };
-        let Opened { file, head: source, offset } =
+        let OpenObject { file, head: source, offset } =
             self.open_source(&input.copy_source, conditions).await?;
         if source.size > BODY_BYTES_MAX {
             return Err(s3_error!(InvalidRequest, "objects above 5 GiB must be copied in parts"));
@@ -323,7 +323,7 @@ impl Service {
         let staged = bucket.staging.assemble(head, body, of_parts).await?;
         let entry = bucket.commit(staged, if_match, if_none_match).await?;
         let result = CopyObjectResult {
-            e_tag: Some(strong(&entry.etag)),
+            e_tag: Some(strong_etag(&entry.etag)),
             last_modified: Some(timestamp(entry.modified_ns)),
             ..CopyObjectResult::default()
         };

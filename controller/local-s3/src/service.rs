@@ -10,31 +10,31 @@ use s3s::{S3, S3Error, S3Request, S3Response, S3Result, dto::*, s3_error};
 
 use super::{
     bucket::{BucketStore, Entry},
-    listing::{After, Page, Query, after_marker},
-    objects::{signed, strong, tags_of, timestamp},
+    listing::{ListingStart, Page, Query, after_marker},
+    objects::{size_as_i64, strong_etag, tags_of, timestamp},
     store::Store,
 };
 
 /// The most entries in a page of a listing.
-pub(super) const PAGE_MAX: i32 = 1000;
+pub(super) const PAGE_ENTRIES_MAX: i32 = 1000;
 /// The most keys in one DeleteObjects.
-const DELETE_MANY_MAX: usize = 1000;
+const KEYS_PER_DELETE_MAX: usize = 1000;
 
 pub(super) struct Service {
     pub(super) store: Arc<Store>,
 }
 
 pub(super) fn page_size(asked: Option<i32>) -> S3Result<usize> {
-    usize::try_from(asked.unwrap_or(PAGE_MAX).min(PAGE_MAX))
+    usize::try_from(asked.unwrap_or(PAGE_ENTRIES_MAX).min(PAGE_ENTRIES_MAX))
         .map_err(|_| s3_error!(InvalidArgument, "the page size is negative"))
 }
 
 /// Encodes the texts of a listing, if the client asked for that.
-struct Texts {
+struct ListingEncoder {
     encoded: bool,
 }
 
-impl Texts {
+impl ListingEncoder {
     fn new(encoding: Option<&EncodingType>) -> Self {
         Self { encoded: encoding.is_some_and(|e| e.as_str() == EncodingType::URL) }
     }
@@ -46,8 +46,8 @@ impl Texts {
     fn objects(&self, page: &Page<Entry>) -> Vec<Object> {
         let object = |(key, entry): &(String, Entry)| Object {
             key: Some(self.of(key)),
-            e_tag: Some(strong(&entry.etag)),
-            size: Some(signed(entry.size)),
+            e_tag: Some(strong_etag(&entry.etag)),
+            size: Some(size_as_i64(entry.size)),
             last_modified: Some(timestamp(entry.modified_ns)),
             storage_class: Some(ObjectStorageClass::from_static(ObjectStorageClass::STANDARD)),
             ..Object::default()
@@ -125,10 +125,10 @@ impl S3 for Service {
         let bucket = self.store.bucket(&input.bucket)?;
         let max = page_size(input.max_keys)?;
         let after = match (&input.continuation_token, &input.start_after) {
-            (Some(token), _) => After::from_token(token)
+            (Some(token), _) => ListingStart::from_token(token)
                 .ok_or_else(|| s3_error!(InvalidArgument, "not a token of this server"))?,
-            (None, Some(key)) if !key.is_empty() => After::Key(key.clone()),
-            _ => After::Start,
+            (None, Some(key)) if !key.is_empty() => ListingStart::Key(key.clone()),
+            _ => ListingStart::Start,
         };
         let page = bucket.list(&Query {
             prefix: input.prefix.as_deref().unwrap_or_default(),
@@ -136,16 +136,16 @@ impl S3 for Service {
             after,
             max,
         });
-        let texts = Texts::new(input.encoding_type.as_ref());
+        let texts = ListingEncoder::new(input.encoding_type.as_ref());
         let output = ListObjectsV2Output {
             key_count: Some(
-                i32::try_from(page.entries.len() + page.groups.len()).unwrap_or(PAGE_MAX),
+                i32::try_from(page.entries.len() + page.groups.len()).unwrap_or(PAGE_ENTRIES_MAX),
             ),
             contents: Some(texts.objects(&page)),
             common_prefixes: Some(texts.prefixes(&page)),
             is_truncated: Some(page.next.is_some()),
-            next_continuation_token: page.next.as_ref().and_then(After::to_token),
-            max_keys: Some(i32::try_from(max).unwrap_or(PAGE_MAX)),
+            next_continuation_token: page.next.as_ref().and_then(ListingStart::to_token),
+            max_keys: Some(i32::try_from(max).unwrap_or(PAGE_ENTRIES_MAX)),
             prefix: input.prefix.as_deref().map(|t| texts.of(t)),
             delimiter: input.delimiter.as_deref().map(|t| texts.of(t)),
             start_after: input.start_after.as_deref().map(|t| texts.of(t)),
@@ -169,9 +169,9 @@ impl S3 for Service {
         let marker = input.marker.as_deref().unwrap_or_default();
         let after = after_marker(marker, prefix, delimiter);
         let page = bucket.list(&Query { prefix, delimiter, after, max });
-        let texts = Texts::new(input.encoding_type.as_ref());
+        let texts = ListingEncoder::new(input.encoding_type.as_ref());
         let next = match &page.next {
-            Some(After::Key(last) | After::Group(last)) => Some(texts.of(last)),
+            Some(ListingStart::Key(last) | ListingStart::Group(last)) => Some(texts.of(last)),
             _ => None,
         };
         let output = ListObjectsOutput {
@@ -179,7 +179,7 @@ impl S3 for Service {
             common_prefixes: Some(texts.prefixes(&page)),
             is_truncated: Some(page.next.is_some()),
             next_marker: next,
-            max_keys: Some(i32::try_from(max).unwrap_or(PAGE_MAX)),
+            max_keys: Some(i32::try_from(max).unwrap_or(PAGE_ENTRIES_MAX)),
             prefix: input.prefix.as_deref().map(|t| texts.of(t)),
             delimiter: input.delimiter.as_deref().map(|t| texts.of(t)),
             marker: input.marker.as_deref().map(|t| texts.of(t)),
@@ -243,8 +243,8 @@ impl S3 for Service {
     ) -> S3Result<S3Response<DeleteObjectsOutput>> {
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
-        if input.delete.objects.len() > DELETE_MANY_MAX {
-            return Err(s3_error!(MalformedXML, "at most {DELETE_MANY_MAX} keys"));
+        if input.delete.objects.len() > KEYS_PER_DELETE_MAX {
+            return Err(s3_error!(MalformedXML, "at most {KEYS_PER_DELETE_MAX} keys"));
         }
         let quiet = input.delete.quiet.unwrap_or(false);
         let keys: Vec<_> = input.delete.objects.iter().map(|o| o.key.clone()).collect();

@@ -30,34 +30,34 @@ use s3s::{
 use tokio::sync::{Semaphore, mpsc};
 
 use super::{
-    durable::blocking,
+    durable::run_blocking,
     format::{self, Head},
     internal,
 };
 
 /// Bodies up to this size are collected in memory and written at once.
-const GATHER_BYTES_MAX: u64 = 1024 * 1024;
+const BUFFERED_BODY_BYTES_MAX: u64 = 1024 * 1024;
 /// Pieces in the queue to the writing thread, per upload.
-const QUEUE_PIECES: usize = 8;
+const QUEUED_PIECES_MAX: usize = 8;
 /// Large bodies that are received at the same time, at most. Each needs a blocking thread; the
 /// others (tokio has 512) are for all other work.
-const STREAMS_MAX: usize = 64;
+const STREAMED_BODIES_MAX: usize = 64;
 /// The timeout for the next piece of a body.
-const BODY_IDLE: Duration = Duration::from_secs(60);
+const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Objects up to this size may use a disk's reserve, so that a cluster can renew its ownership.
-const SMALL_BYTES: u64 = 4096;
+const RESERVE_EXEMPT_BYTES_MAX: u64 = 4096;
 const COPY_BUFFER_BYTES: usize = 256 * 1024;
 /// S3's own limit for one PUT or part.
 pub(super) const BODY_BYTES_MAX: u64 = 5 * 1024 * 1024 * 1024;
 
 /// A complete and synced file without its final name. Deleted when dropped without a commit.
-pub(super) struct Staged {
+pub(super) struct StagedFile {
     path: PathBuf,
     pub(super) head: Head,
     committed: bool,
 }
 
-impl Staged {
+impl StagedFile {
     /// Renames the file. This is durable after the next sync of the folder of `to`.
     pub(super) fn rename(mut self, to: &Path) -> io::Result<Head> {
         fs::rename(&self.path, to)?;
@@ -66,7 +66,7 @@ impl Staged {
     }
 }
 
-impl Drop for Staged {
+impl Drop for StagedFile {
     fn drop(&mut self) {
         if !self.committed {
             // If this fails, the next start removes the file.
@@ -77,7 +77,7 @@ impl Drop for Staged {
 
 /// What the client says about the body.
 #[derive(Default)]
-pub(super) struct Claims {
+pub(super) struct DeclaredBodyInfo {
     pub(super) length: Option<i64>,
     pub(super) md5: Option<String>,
     pub(super) checksum: Checksum,
@@ -114,7 +114,7 @@ impl Source {
 pub(super) struct Staging {
     dir: PathBuf,
     next: AtomicU64,
-    streams: Semaphore,
+    stream_permits: Semaphore,
 }
 
 /// A file that is being written.
@@ -124,7 +124,7 @@ struct Writer {
     offset: u64,
     size: u64,
     md5: Md5,
-    checks: ChecksumHasher,
+    checksums: ChecksumHasher,
     done: bool,
 }
 
@@ -137,18 +137,18 @@ impl Drop for Writer {
 }
 
 impl Writer {
-    fn create(path: PathBuf, head: &Head, checks: ChecksumHasher) -> io::Result<Self> {
+    fn create(path: PathBuf, head: &Head, checksums: ChecksumHasher) -> io::Result<Self> {
         let offset = u64::from(format::reserve(head)?);
         let mut file = File::options().read(true).write(true).create_new(true).open(&path)?;
         file.seek(SeekFrom::Start(offset))?;
-        Ok(Self { file, path, offset, size: 0, md5: Md5::new(), checks, done: false })
+        Ok(Self { file, path, offset, size: 0, md5: Md5::new(), checksums, done: false })
     }
 
     fn write(&mut self, piece: &[u8]) -> io::Result<()> {
         self.check_free_space(piece.len() as u64)?;
         self.file.write_all(piece)?;
         self.md5.update(piece);
-        self.checks.update(piece);
+        self.checksums.update(piece);
         self.size += piece.len() as u64;
         Ok(())
     }
@@ -156,7 +156,7 @@ impl Writer {
     /// Refuses bytes that would take the last half of the disk's reserve: the metadata may be on
     /// this disk. The first half is for flushes while the leader refuses new names.
     fn check_free_space(&self, bytes: u64) -> io::Result<()> {
-        if self.size + bytes <= SMALL_BYTES {
+        if self.size + bytes <= RESERVE_EXEMPT_BYTES_MAX {
             return Ok(());
         }
         let disk = nix::sys::statvfs::fstatvfs(&self.file)?;
@@ -168,7 +168,7 @@ impl Writer {
     }
 
     /// Writes the header and syncs the file. The etag is the body's MD5, unless `head` has one.
-    fn finish(mut self, mut head: Head) -> io::Result<(Staged, [u8; 16], Checksum)> {
+    fn finish(mut self, mut head: Head) -> io::Result<(StagedFile, [u8; 16], Checksum)> {
         let digest: [u8; 16] = std::mem::take(&mut self.md5).finalize().into();
         if head.etag.is_empty() {
             head.etag = hex::encode(digest);
@@ -178,8 +178,8 @@ impl Writer {
         self.file.write_all_at(&format::encode(&head, offset)?, 0)?;
         self.file.sync_data()?;
         self.done = true;
-        let checks = std::mem::take(&mut self.checks).finalize();
-        Ok((Staged { path: self.path.clone(), head, committed: false }, digest, checks))
+        let checksums = std::mem::take(&mut self.checksums).finalize();
+        Ok((StagedFile { path: self.path.clone(), head, committed: false }, digest, checksums))
     }
 }
 
@@ -195,7 +195,11 @@ impl Staging {
         if swept > 0 {
             tracing::info!(swept, dir = %dir.display(), "removed unfinished files after a crash");
         }
-        Ok(Self { dir, next: AtomicU64::new(0), streams: Semaphore::new(STREAMS_MAX) })
+        Ok(Self {
+            dir,
+            next: AtomicU64::new(0),
+            stream_permits: Semaphore::new(STREAMED_BODIES_MAX),
+        })
     }
 
     fn path(&self) -> PathBuf {
@@ -207,18 +211,18 @@ impl Staging {
         &self,
         head: Head,
         body: Option<StreamingBlob>,
-        claims: Claims,
-    ) -> S3Result<Staged> {
+        claims: DeclaredBodyInfo,
+    ) -> S3Result<StagedFile> {
         let expected = match claims.length.map(u64::try_from) {
             None => None,
             Some(Ok(n)) if n <= BODY_BYTES_MAX => Some(n),
             Some(Ok(_)) => return Err(s3_error!(EntityTooLarge)),
             Some(Err(_)) => return Err(s3_error!(InvalidArgument, "negative length")),
         };
-        let checks = hasher_for(&claims);
+        let checksums = hasher_for(&claims);
         let path = self.path();
         let (staged, digest, sums) = match expected {
-            Some(n) if n <= GATHER_BYTES_MAX => {
+            Some(n) if n <= BUFFERED_BODY_BYTES_MAX => {
                 let mut pieces: Vec<Bytes> = Vec::new();
                 let mut size = 0;
                 if let Some(mut body) = body {
@@ -231,17 +235,17 @@ impl Staging {
                     }
                 }
                 check_length(size, expected)?;
-                blocking(move || {
-                    let mut writer = Writer::create(path, &head, checks)?;
+                run_blocking(move || {
+                    let mut writer = Writer::create(path, &head, checksums)?;
                     pieces.iter().try_for_each(|piece| writer.write(piece))?;
                     writer.finish(head)
                 })
                 .await
                 .map_err(|e| internal("write an object", e))?
             }
-            _ => self.stream(path, head, body, expected, checks).await?,
+            _ => self.stream(path, head, body, expected, checksums).await?,
         };
-        verify(&claims, &digest, &sums)?;
+        verify_checksums(&claims, &digest, &sums)?;
         Ok(staged)
     }
 
@@ -251,18 +255,18 @@ impl Staging {
         head: Head,
         body: Option<StreamingBlob>,
         expected: Option<u64>,
-        checks: ChecksumHasher,
-    ) -> S3Result<(Staged, [u8; 16], Checksum)> {
+        checksums: ChecksumHasher,
+    ) -> S3Result<(StagedFile, [u8; 16], Checksum)> {
         let _permit = self
-            .streams
+            .stream_permits
             .acquire()
             .await
             .map_err(|e| internal("take in a body", io::Error::other(e)))?;
-        let (queue, mut pieces) = mpsc::channel::<Bytes>(QUEUE_PIECES);
+        let (queue, mut pieces) = mpsc::channel::<Bytes>(QUEUED_PIECES_MAX);
         // Sent after the whole body. Without it, the end of the queue is a failure.
         let (whole, is_whole) = std::sync::mpsc::channel::<()>();
-        let writing = tokio::spawn(blocking(move || {
-            let mut writer = Writer::create(path, &head, checks)?;
+        let writing = tokio::spawn(run_blocking(move || {
+            let mut writer = Writer::create(path, &head, checksums)?;
             while let Some(piece) = pieces.blocking_recv() {
                 writer.write(&piece)?;
             }
@@ -311,8 +315,13 @@ impl Staging {
     }
 
     /// Stages an empty body.
-    pub(super) async fn empty(&self, head: Head) -> S3Result<Staged> {
-        self.receive(head, None, Claims { length: Some(0), ..Claims::default() }).await
+    pub(super) async fn empty(&self, head: Head) -> S3Result<StagedFile> {
+        self.receive(
+            head,
+            None,
+            DeclaredBodyInfo { length: Some(0), ..DeclaredBodyInfo::default() },
+        )
+        .await
     }
 
     /// Stages a body made of ranges of other files, in order. With `hash`, its MD5 becomes the
@@ -322,7 +331,7 @@ impl Staging {
         head: Head,
         sources: Vec<Source>,
         hash: bool,
-    ) -> S3Result<Staged> {
+    ) -> S3Result<StagedFile> {
         let path = self.path();
         let work = move || {
             let mut writer = Writer::create(path, &head, ChecksumHasher::default())?;
@@ -347,7 +356,7 @@ impl Staging {
             }
             Ok(writer.finish(head)?.0)
         };
-        blocking(work).await.map_err(|e| internal("assemble an object", e))
+        run_blocking(work).await.map_err(|e| internal("assemble an object", e))
     }
 }
 
@@ -367,7 +376,7 @@ fn copy_hashed(from: &mut impl Read, to: &mut Writer) -> io::Result<u64> {
 
 /// The next piece of a received body; `None` at its end.
 async fn next_piece(body: &mut StreamingBlob) -> S3Result<Option<Bytes>> {
-    match tokio::time::timeout(BODY_IDLE, body.next()).await {
+    match tokio::time::timeout(BODY_IDLE_TIMEOUT, body.next()).await {
         Ok(None) => Ok(None),
         Ok(Some(Ok(piece))) => Ok(Some(piece)),
         Ok(Some(Err(e))) => Err(s3_error!(IncompleteBody, "the body ended early: {e}")),
@@ -394,7 +403,7 @@ const CHECKSUM_HEADERS: [&str; 5] = [
 
 /// Computes only the checksums that will be compared. The names of trailers are unknown before the
 /// end of the body, so if there are any, all cheap checksums are computed.
-fn hasher_for(claims: &Claims) -> ChecksumHasher {
+fn hasher_for(claims: &DeclaredBodyInfo) -> ChecksumHasher {
     let claimed = &claims.checksum;
     let trailers = claims.trailers.is_some();
     let mut hasher = ChecksumHasher::default();
@@ -416,7 +425,7 @@ fn hasher_for(claims: &Claims) -> ChecksumHasher {
     hasher
 }
 
-fn verify(claims: &Claims, digest: &[u8; 16], sums: &Checksum) -> S3Result<()> {
+fn verify_checksums(claims: &DeclaredBodyInfo, digest: &[u8; 16], sums: &Checksum) -> S3Result<()> {
     if let Some(claimed) = &claims.md5
         && *claimed != BASE64.encode(digest)
     {

@@ -21,7 +21,7 @@ use s3s::{S3Result, s3_error};
 use super::{
     ServerError,
     bucket::{self, BucketStore},
-    durable::{blocking, sync_dir},
+    durable::{run_blocking, sync_dir},
     internal,
 };
 
@@ -116,13 +116,13 @@ impl Store {
 
     pub(super) async fn create_bucket(self: &Arc<Self>, name: String) -> S3Result<()> {
         let this = Arc::clone(self);
-        bucket::to_the_end(async move {
+        bucket::run_to_completion(async move {
             let _guard = this.creating.lock().await;
             if this.bucket(&name).is_ok() {
                 return Err(s3_error!(BucketAlreadyOwnedByYou));
             }
             let (dir, wanted) = (this.dir.clone(), name.clone());
-            let new = blocking(move || {
+            let new = run_blocking(move || {
                 bucket::create(&dir, &wanted)?;
                 BucketStore::open(&dir.join(&wanted), &wanted)
             })

@@ -25,23 +25,23 @@ use s3s::{
 };
 
 use super::{
-    bucket::{BucketStore, Entry, to_the_end},
-    durable::{SharedSync, blocking, sync_dir},
+    bucket::{BucketStore, Entry, run_to_completion},
+    durable::{SharedDirSync, run_blocking, sync_dir},
     format::{self, Head},
     internal,
-    stage::{Source, Staged},
+    stage::{Source, StagedFile},
 };
 use ebb_bucket::{PART_BYTES_MIN, PART_NUMBER_MAX};
 
 const UPLOAD_FILE: &str = "upload";
 
 /// Open uploads by key, then id, which is the order of listings.
-type Open = BTreeMap<(String, String), Arc<Upload>>;
+type OpenUploads = BTreeMap<(String, String), Arc<Upload>>;
 
 pub(super) struct Uploads {
     dir: PathBuf,
-    sync: SharedSync,
-    open: Mutex<Open>,
+    sync: SharedDirSync,
+    open: Mutex<OpenUploads>,
 }
 
 pub(super) struct Upload {
@@ -49,7 +49,7 @@ pub(super) struct Upload {
     /// The header for the final object; `modified_ns` is the start of the upload.
     pub(super) head: Head,
     dir: PathBuf,
-    sync: SharedSync,
+    sync: SharedDirSync,
     state: tokio::sync::Mutex<UploadState>,
 }
 
@@ -66,7 +66,7 @@ fn part_name(number: u32) -> String {
 impl Uploads {
     /// Blocks the thread. `completed` has the (key, upload) pairs of complete objects.
     pub(super) fn open(dir: PathBuf, completed: &HashSet<(String, String)>) -> io::Result<Self> {
-        let mut open = Open::new();
+        let mut open = OpenUploads::new();
         for entry in fs::read_dir(&dir)? {
             let path = entry?.path();
             let id = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -81,10 +81,10 @@ impl Uploads {
             }
         }
         sync_dir(&dir)?;
-        Ok(Self { sync: SharedSync::new(dir.clone()), dir, open: Mutex::new(open) })
+        Ok(Self { sync: SharedDirSync::new(dir.clone()), dir, open: Mutex::new(open) })
     }
 
-    fn table(&self) -> MutexGuard<'_, Open> {
+    fn table(&self) -> MutexGuard<'_, OpenUploads> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -134,7 +134,7 @@ impl Upload {
     }
 
     fn new(dir: PathBuf, id: String, head: Head, parts: BTreeMap<u32, Entry>) -> Self {
-        let sync = SharedSync::new(dir.clone());
+        let sync = SharedDirSync::new(dir.clone());
         Self {
             id,
             head,
@@ -154,14 +154,18 @@ impl Upload {
     }
 
     /// Makes a staged body part `number`; replaces an earlier one.
-    pub(super) async fn put_part(self: Arc<Self>, number: u32, staged: Staged) -> S3Result<Entry> {
-        to_the_end(async move {
+    pub(super) async fn put_part(
+        self: Arc<Self>,
+        number: u32,
+        staged: StagedFile,
+    ) -> S3Result<Entry> {
+        run_to_completion(async move {
             let mut state = self.state.lock().await;
             if !state.open {
                 return Err(s3_error!(NoSuchUpload));
             }
             let path = self.dir.join(part_name(number));
-            let head = blocking(move || staged.rename(&path))
+            let head = run_blocking(move || staged.rename(&path))
                 .await
                 .map_err(|e| internal("name a part", e))?;
             self.sync.sync().await.map_err(|e| internal("sync an upload", e))?;
@@ -173,7 +177,10 @@ impl Upload {
     }
 
     /// The parts that a Complete names, with their order, etags and minimum sizes checked.
-    fn chosen(state: &UploadState, named: &[(u32, Option<String>)]) -> S3Result<Vec<(u32, Entry)>> {
+    fn validate_named_parts(
+        state: &UploadState,
+        named: &[(u32, Option<String>)],
+    ) -> S3Result<Vec<(u32, Entry)>> {
         if named.is_empty() {
             return Err(s3_error!(MalformedXML, "a Complete must name at least one part"));
         }
@@ -216,11 +223,11 @@ impl BucketStore {
             .map_err(|e| internal("name an upload", io::Error::other(e)))?;
         let id = hex::encode(random);
         let this = Arc::clone(self);
-        to_the_end(async move {
+        run_to_completion(async move {
             let dir = this.uploads.dir.join(&id);
             let staged = this.staging.empty(head).await?;
             let new = dir.clone();
-            let head = blocking(move || {
+            let head = run_blocking(move || {
                 fs::create_dir(&new)?;
                 let head = staged.rename(&new.join(UPLOAD_FILE))?;
                 sync_dir(&new)?;
@@ -249,12 +256,12 @@ impl BucketStore {
     ) -> S3Result<Entry> {
         debug_assert!(named.len() <= PART_NUMBER_MAX as usize);
         let this = Arc::clone(self);
-        to_the_end(async move {
+        run_to_completion(async move {
             let mut state = upload.state.lock().await;
             if !state.open {
                 return Err(s3_error!(NoSuchUpload));
             }
-            let chosen = Upload::chosen(&state, &named)?;
+            let chosen = Upload::validate_named_parts(&state, &named)?;
             let key = &upload.head.key;
             this.precheck(key, if_match.as_ref(), if_none_match.as_ref()).await?;
             let head = Head {
@@ -274,7 +281,7 @@ impl BucketStore {
             let staged = this.staging.assemble(head, sources, false).await?;
             let entry = this.commit(staged, if_match, if_none_match).await?;
             state.open = false;
-            this.forget(&upload).await;
+            this.delete_upload_files(&upload).await;
             Ok(entry)
         })
         .await
@@ -282,31 +289,31 @@ impl BucketStore {
 
     pub(super) async fn abort_upload(self: &Arc<Self>, upload: Arc<Upload>) -> S3Result<()> {
         let this = Arc::clone(self);
-        to_the_end(async move {
+        run_to_completion(async move {
             let mut state = upload.state.lock().await;
             if !state.open {
                 return Err(s3_error!(NoSuchUpload));
             }
             // Removes this file first: without it, a restart removes the whole upload.
             let dir = upload.dir.clone();
-            blocking(move || {
+            run_blocking(move || {
                 fs::remove_file(dir.join(UPLOAD_FILE))?;
                 sync_dir(&dir)
             })
             .await
             .map_err(|e| internal("abort an upload", e))?;
             state.open = false;
-            this.forget(&upload).await;
+            this.delete_upload_files(&upload).await;
             Ok(())
         })
         .await
     }
 
     /// Deletes the files of an ended upload. What cannot be deleted is removed at the next start.
-    async fn forget(&self, upload: &Upload) {
+    async fn delete_upload_files(&self, upload: &Upload) {
         self.uploads.table().remove(&(upload.head.key.clone(), upload.id.clone()));
         let dir = upload.dir.clone();
-        if let Err(error) = blocking(move || fs::remove_dir_all(dir)).await {
+        if let Err(error) = run_blocking(move || fs::remove_dir_all(dir)).await {
             tracing::warn!(upload = upload.id, %error, "cannot delete the parts of an ended upload yet");
         }
     }

@@ -1,10 +1,10 @@
 //! Dispatches commands to the modules.
 
 use crate::check::repair::Repairer;
-use crate::dump::Loader;
+use crate::dump::DumpLoader;
 use crate::state::counters::Counter;
 use crate::state::entry_cache::EntryCache;
-use crate::state::inode::{Inode, Loaded};
+use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::Directory;
 use crate::state::kv::Kv;
 use crate::state::reply::{done, refused};
@@ -56,7 +56,7 @@ fn or_refused<T>(result: FsResult<T>, reply: impl FnOnce(T) -> CommandReply) -> 
 }
 
 /// Bits of a session's id below the incarnation.
-const SESSION_BITS: u32 = 32;
+const SESSION_NUMBER_BITS: u32 = 32;
 
 impl Ctx<'_> {
     fn command(&mut self, command: &Command) -> CommandReply {
@@ -82,9 +82,9 @@ impl Ctx<'_> {
                 CommandReply::Done
             }
             Command::Resize(nodes) => done(self.maps().resize(*nodes)),
-            Command::PgMoving(pg) => done(self.maps().pg_moving(*pg)),
+            Command::PgMoving(pg) => done(self.maps().mark_pg_moving(*pg)),
             Command::KeepWindows { pg, from, entries } => {
-                done(self.maps().keep_windows(*pg, *from, entries))
+                done(self.maps().save_dedup_windows(*pg, *from, entries))
             }
             Command::SetPg { pg, from, members } => done(self.maps().set_pg(*pg, *from, members)),
             Command::ReplaceMember { pg, from, members, cut_off } => {
@@ -119,61 +119,62 @@ impl Ctx<'_> {
             }
             Command::FlushAbort(inodes) => done(self.flush_abort(inodes)),
             Command::FlushCommit(outcomes) => done(self.flush_commit(outcomes)),
-            Command::Fenced(seals) => done(self.fenced(seals)),
-            Command::NoticesDone(ids) => done(self.notices_done(ids)),
-            Command::KeyBegin(keys) => or_refused(self.key_begin(keys), CommandReply::Keys),
+            Command::Fenced(seals) => done(self.apply_fence_results(seals)),
+            Command::NoticesDone(ids) => done(self.delete_acknowledged_notices(ids)),
+            Command::KeyBegin(keys) => or_refused(self.begin_key_deletes(keys), CommandReply::Keys),
             Command::FinalCheckBegin(keys) => {
                 or_refused(self.final_check_begin(keys), CommandReply::Keys)
             }
             Command::KeyDone(results) => {
                 // An error of one key must not leave the others in flight.
-                let all: Vec<_> = results.iter().map(|(nonce, r)| self.settle(*nonce, r)).collect();
+                let all: Vec<_> =
+                    results.iter().map(|(nonce, r)| self.apply_s3_result(*nonce, r)).collect();
                 done(all.into_iter().collect())
             }
             Command::KeyDoubt(doubts) => {
-                done(doubts.iter().try_for_each(|d| self.doubt(d.nonce, d.valid_ms)))
+                done(doubts.iter().try_for_each(|d| self.record_lost_reply(d.nonce, d.valid_ms)))
             }
             Command::Ingest { dir, listed_at, entries, page } => {
                 done(self.ingest(*dir, *listed_at, entries, page.as_ref()))
             }
-            Command::SetIngestAttrs(found) => done(
-                found
-                    .iter()
-                    .try_for_each(|(inode, etag, attrs)| self.set_found_attrs(*inode, etag, attrs)),
-            ),
+            Command::SetIngestAttrs(found) => {
+                done(found.iter().try_for_each(|(inode, etag, attrs)| {
+                    self.set_attrs_from_head(*inode, etag, attrs)
+                }))
+            }
             Command::Adopt(changes) => {
-                done(changes.iter().try_for_each(|a| self.adopt(a).map(|_| ())))
+                done(changes.iter().try_for_each(|a| self.apply_outside_change(a).map(|_| ())))
             }
             Command::BaseChanged(found) => {
-                done(found.iter().try_for_each(|f| self.base_changed(f)))
+                done(found.iter().try_for_each(|f| self.apply_base_change(f)))
             }
-            Command::Rescued(rescue) => done(self.rescued(rescue)),
-            Command::MoveStep(limit) => done(self.move_step(*limit)),
-            Command::Load(step, records) => done(Loader { ctx: self }.load(*step, records)),
+            Command::Rescued(rescue) => done(self.replace_with_rescued_ranges(rescue)),
+            Command::MoveStep(limit) => done(self.advance_dir_rename_walk(*limit)),
+            Command::Load(step, records) => done(DumpLoader { ctx: self }.load(*step, records)),
             Command::AllowOpenLeases(session) => done(self.allow_open_leases(*session)),
-            Command::Reap(inodes) => done(self.reap(inodes)),
+            Command::Reap(inodes) => done(self.delete_unlinked_files(inodes)),
             Command::EndGrants(files) => done(self.end_grants(files)),
             Command::UsageScan(usage_scan) => done(self.apply_usage_scan(usage_scan)),
             Command::ForgetHour(hour) => {
-                self.forget_hour(*hour);
+                self.delete_bill_lines_of_hour(*hour);
                 CommandReply::Done
             }
-            Command::Stamp(limit) => done(self.stamp(*limit)),
+            Command::Stamp(limit) => done(self.update_volume_ids(*limit)),
             Command::SetUserTable { user_table, after } => {
                 done(self.set_user_table(user_table, *after))
             }
             Command::Repair(repairs) => done(Repairer { ctx: self }.repair_all(repairs)),
             Command::Shard(command) => self.shard_command(command),
-            Command::Stay { pg, from } => done(self.maps().stay(*pg, *from)),
+            Command::Stay { pg, from } => done(self.maps().cancel_pg_move(*pg, *from)),
             Command::NewPrimaryTerm(core, from) => done(self.maps().new_primary_term(*core, *from)),
             Command::ExtendHolds(ms) => done(Jobs { ctx: self }.extend_holds(*ms)),
-            Command::JobStep(names) => done(Jobs { ctx: self }.job_step(*names)),
+            Command::JobStep(names) => done(Jobs { ctx: self }.clean_up_jobs(*names)),
             Command::UploadBegun(upload) => {
-                self.upload_begun(upload);
+                self.record_upload_start(upload);
                 CommandReply::Done
             }
             Command::UploadEnded(upload) => {
-                self.upload_ended(upload);
+                self.record_upload_end(upload);
                 CommandReply::Done
             }
             Command::Revert { inodes, deletes } => done(self.revert(inodes, deletes)),
@@ -203,7 +204,7 @@ impl Ctx<'_> {
         self.kv.set_counter(Counter::ClusterLow, cluster.0 as u64);
         self.kv.set_counter(Counter::Incarnation, u64::from(incarnation.0));
         // A mount may outlive its cluster: no new session may get its session's number.
-        self.kv.set_counter(Counter::NextSession, u64::from(incarnation.0) << SESSION_BITS);
+        self.kv.set_counter(Counter::NextSession, u64::from(incarnation.0) << SESSION_NUMBER_BITS);
         let count = PgCount::new(pg_count);
         self.kv.set_counter(Counter::PgCount, u64::from(count.raw()));
         // The root's id is 1 in every incarnation.
@@ -220,7 +221,7 @@ impl Ctx<'_> {
         if backed {
             root.dir = Some(Directory::listing());
         }
-        self.save(Loaded::created(root))?;
+        self.save(LoadedInode::created(root))?;
         self.maps().put_map(&ClusterMap {
             version: MapVersion(1),
             cluster,

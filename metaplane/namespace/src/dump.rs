@@ -12,7 +12,7 @@ use crate::flush::walks::Walk;
 use crate::limits::SYMLINK_BYTES_MAX;
 use crate::state::counters::Counter;
 use crate::state::dirtiness::Phase;
-use crate::state::inode::{Inode, Loaded};
+use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::Directory;
 use crate::state::tables::*;
 use crate::tree::directory::check_name;
@@ -56,7 +56,7 @@ impl Reader<'_> {
     pub fn dump_page(&self, walk: &mut Walk, limit: usize) -> FsResult<Vec<Record>> {
         let mut records = Vec::new();
         let mut prefix: Option<(InodeId, String)> = None;
-        for id in self.walk_on(walk, limit)? {
+        for id in self.continue_walk(walk, limit)? {
             let n = self.find_inode(id)?.ok_or_else(|| corrupt("inode"))?;
             let within = match prefix.take() {
                 Some((dir, prefix)) if dir == n.parent => prefix,
@@ -135,11 +135,11 @@ impl Reader<'_> {
 }
 
 /// Loads a dump.
-pub(crate) struct Loader<'a, 'k> {
+pub(crate) struct DumpLoader<'a, 'k> {
     pub(crate) ctx: &'a mut Ctx<'k>,
 }
 
-impl Loader<'_, '_> {
+impl DumpLoader<'_, '_> {
     pub(crate) fn load(&mut self, step: LoadStep, records: &[Record]) -> FsResult<()> {
         match step {
             LoadStep::Begin => self.begin_load(),
@@ -184,9 +184,9 @@ impl Loader<'_, '_> {
             return self.load_root(d);
         }
         let top = d.path.split('/').next().unwrap_or_default();
-        if self.ctx.read().name_elsewhere(InodeId::ROOT, top.as_bytes())?.is_some() {
+        if self.ctx.read().other_shard_for_name(InodeId::ROOT, top.as_bytes())?.is_some() {
             let object = d.object.as_ref();
-            return object.map_or(Ok(()), |o| self.ctx.load_object_elsewhere(&o.key, &o.etag));
+            return object.map_or(Ok(()), |o| self.ctx.load_object_of_other_shard(&o.key, &o.etag));
         }
         let (above, name) = d.path.rsplit_once('/').unwrap_or(("", &d.path));
         let Some(parent) = self.ctx.read().resolve(above)? else {
@@ -216,19 +216,19 @@ impl Loader<'_, '_> {
         let id = self.ctx.new_inode_id(parent, d.kind)?;
         let owner = Permissions { mode: d.mode, uid: d.uid, gid: d.gid };
         let mut n = Inode::new(id, d.kind, parent, name.as_bytes(), owner, self.ctx.now);
-        self.fill(&mut n, d)?;
+        self.fill_inode_from_record(&mut n, d)?;
         let key = n.layout.backing.as_ref().map(|b| b.key.clone());
         let listed = d.listed;
-        self.ctx.save(Loaded::created(n))?;
+        self.ctx.save(LoadedInode::created(n))?;
         if let Some(key) = key {
             self.ctx.load_object(&key, id)?;
         }
         self.ctx.put_entry(parent, name.as_bytes(), id);
-        self.ctx.note_depth(parent, below)?;
+        self.ctx.raise_max_key_length(parent, below)?;
         if is_dir {
             self.ctx.update(parent, |p| p.nlink += 1)?;
             if !listed {
-                self.ctx.add_incomplete(parent, 1)?;
+                self.ctx.add_unlisted_dir_count(parent, 1)?;
             }
         }
         Ok(())
@@ -238,7 +238,7 @@ impl Loader<'_, '_> {
     fn load_link(&mut self, d: &Record, parent: InodeId, name: &str) -> FsResult<()> {
         let path = str::from_utf8(&d.target).unwrap_or_default();
         let top = path.split('/').next().unwrap_or_default();
-        if self.ctx.read().name_elsewhere(InodeId::ROOT, top.as_bytes())?.is_some() {
+        if self.ctx.read().other_shard_for_name(InodeId::ROOT, top.as_bytes())?.is_some() {
             // The dump comes from a cluster with fewer metadata shards: one file becomes two.
             let size = d.object.as_ref().map_or(0, |o| o.length);
             let (kind, target, lost) = (FileKind::File, Vec::new(), d.object.is_none());
@@ -272,15 +272,15 @@ impl Loader<'_, '_> {
             link.stored_meta = link.meta_version;
         }
         link.lost = file.lost;
-        if !link.is_settled_at(&d.path) {
+        if !link.matches_object_at(&d.path) {
             let now = self.ctx.now;
             link.mark_dirty(now);
         }
-        self.ctx.put_link(Loaded::created(link))?;
+        self.ctx.put_link(LoadedInode::created(link))?;
         if let Some(o) = object {
             self.ctx.load_object(&o.key, id)?;
         }
-        self.ctx.note_depth(parent, name.len())?;
+        self.ctx.raise_max_key_length(parent, name.len())?;
         self.ctx.update(file.id, |n| n.nlink += 1)
     }
 
@@ -308,7 +308,7 @@ impl Loader<'_, '_> {
     }
 
     /// Copies a record of the dump into an inode.
-    fn fill(&mut self, n: &mut Inode, d: &Record) -> FsResult<()> {
+    fn fill_inode_from_record(&mut self, n: &mut Inode, d: &Record) -> FsResult<()> {
         (n.atime, n.mtime, n.ctime) = (d.atime, d.mtime, d.ctime);
         n.attrs_complete = !d.unseen;
         n.set_foreign(d.foreign);
@@ -351,7 +351,7 @@ impl Loader<'_, '_> {
         // A directory that is known only from the keys below it needs no object.
         let key = format!("{}{}", d.path, if n.is_dir() { "/" } else { "" });
         let seen_only = n.is_dir() && !has_object && n.meta_version == n.stored_meta;
-        if !seen_only && !n.is_settled_at(&key) {
+        if !seen_only && !n.matches_object_at(&key) {
             let now = self.ctx.now;
             n.mark_dirty(now);
         }

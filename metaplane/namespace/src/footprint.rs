@@ -2,7 +2,7 @@
 //! commands are applied (docs/change/PROTOCOL.md, R52).
 
 use crate::state::inode::Inode;
-use crate::state::tables::{ENTRY, INODE, REPLY, u64_at};
+use crate::state::tables::{DIR_ENTRY_TABLE, INODE_TABLE, REPLY_TABLE, u64_at};
 use ebb_dataplane_protocol::{ContentId, Generation, InodeId, codec};
 use ebb_metaplane_protocol::Attr;
 use std::hash::{DefaultHasher, Hasher};
@@ -12,8 +12,8 @@ use std::hash::{DefaultHasher, Hasher};
 /// 1).
 pub fn inode_of(key: &[u8]) -> Option<InodeId> {
     match *key.first()? {
-        INODE | ENTRY => u64_at(key, 1).ok().map(InodeId),
-        REPLY => {
+        INODE_TABLE | DIR_ENTRY_TABLE => u64_at(key, 1).ok().map(InodeId),
+        REPLY_TABLE => {
             let mut hasher = DefaultHasher::new();
             hasher.write(key);
             Some(InodeId(hasher.finish() | 1 << 63))
@@ -29,10 +29,10 @@ pub fn is_shown_alike(key: &[u8], before: &[u8], after: &[u8]) -> bool {
     if before == after {
         return true;
     }
-    if key.first() == Some(&ENTRY) {
+    if key.first() == Some(&DIR_ENTRY_TABLE) {
         // An entry begins with the inode that clients see. A further name has its own after that.
         return before.get(..8) == after.get(..8);
-    } else if key.first() != Some(&INODE) {
+    } else if key.first() != Some(&INODE_TABLE) {
         return false;
     }
     let (Ok(before), Ok(after)) = (codec::decode::<Inode>(before), codec::decode::<Inode>(after))
@@ -49,5 +49,5 @@ pub fn is_shown_alike(key: &[u8], before: &[u8], after: &[u8]) -> bool {
 
 /// Whether a record is the inode of a directory.
 pub fn is_directory(key: &[u8], value: &[u8]) -> bool {
-    key.first() == Some(&INODE) && codec::decode::<Inode>(value).is_ok_and(|n| n.is_dir())
+    key.first() == Some(&INODE_TABLE) && codec::decode::<Inode>(value).is_ok_and(|n| n.is_dir())
 }

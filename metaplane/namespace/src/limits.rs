@@ -30,11 +30,11 @@ pub const TOMBSTONES_MAX: u64 = 100_000;
 /// How long a delete is remembered, in nanoseconds.
 pub const TOMBSTONE_TTL_NS: i64 = 15 * 60 * 1_000_000_000;
 /// Truncates remembered per inode, to clip late commits.
-pub const CLIPS_MAX: usize = 64;
+pub const REMEMBERED_TRUNCATES_MAX: usize = 64;
 /// Requests of a key that were given up and may still land; with more of them the key waits.
 pub const DANGLING_PER_KEY_MAX: usize = 64;
 /// Milliseconds after which a client repeats a refused request.
-pub const RETRY_MS: u32 = 5;
+pub const RETRY_DELAY_MS: u32 = 5;
 /// Components of a path in a query.
 pub const PATH_COMPONENTS_MAX: usize = 1_024;
 

@@ -14,7 +14,7 @@ impl Machine {
         let r = Reader(kv);
         match query {
             Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } => {
-                Ok(QueryReply::Attr(r.existing(*parent, name)?.attr()))
+                Ok(QueryReply::Attr(r.lookup_existing(*parent, name)?.attr()))
             }
             Query::Resolve { path } => {
                 if path.len() > PATH_COMPONENTS_MAX {
@@ -22,7 +22,7 @@ impl Machine {
                 }
                 let mut n = r.inode(InodeId::ROOT)?;
                 for name in path {
-                    n = r.existing(n.id, name)?;
+                    n = r.lookup_existing(n.id, name)?;
                 }
                 Ok(QueryReply::Attr(n.attr()))
             }

@@ -181,7 +181,12 @@ impl Reader<'_> {
     pub fn due_after(&self, inode: InodeId, most: usize) -> FsResult<Vec<InodeId>> {
         let n = self.inode(inode)?;
         let dir = be(n.parent.0);
-        let before = self.0.scan(&key(ENTRY, &[&dir]), &key(ENTRY, &[&dir, &n.name]), most, true);
+        let before = self.0.scan(
+            &key(DIR_ENTRY_TABLE, &[&dir]),
+            &key(DIR_ENTRY_TABLE, &[&dir, &n.name]),
+            most,
+            true,
+        );
         let has_attrs = |v: &[u8]| u64_at(v, 0).is_ok_and(|id| !self.lacks_attrs(InodeId(id)));
         let known = before.iter().take_while(|(_, v)| has_attrs(v)).count();
         if known == 0 {
@@ -210,7 +215,7 @@ impl Reader<'_> {
 
     fn dirty_inode(&self, inode: InodeId) -> FsResult<Option<DirtyInode>> {
         let Some(n) = self.find_inode(inode)? else { return Ok(None) };
-        if n.queued().is_none() {
+        if n.dirty_queue_position().is_none() {
             return Ok(None);
         }
         let stage = match &n.phase {
@@ -231,7 +236,7 @@ impl Reader<'_> {
         }))
     }
 
-    fn queue(
+    fn scan_dirty_queue(
         &self,
         older_than: Time,
         after_entry: Option<(Time, InodeId)>,
@@ -240,14 +245,14 @@ impl Reader<'_> {
     ) -> FsResult<Vec<DirtyInode>> {
         let mut found = Vec::new();
         let mut from = match after_entry {
-            Some((t, i)) => after(&key(DIRTY, &[&be_time(t), &be(i.0)])),
-            None => vec![DIRTY],
+            Some((t, i)) => after(&key(DIRTY_QUEUE_TABLE, &[&be_time(t), &be(i.0)])),
+            None => vec![DIRTY_QUEUE_TABLE],
         };
         // Inodes that became dirty later aren't read: there may be many, with many deleted records
         // between them.
         let end = match older_than.0.checked_add(1) {
-            Some(t) => key(DIRTY, &[&be_time(Time(t))]),
-            None => prefix_end(&[DIRTY]),
+            Some(t) => key(DIRTY_QUEUE_TABLE, &[&be_time(Time(t))]),
+            None => prefix_end(&[DIRTY_QUEUE_TABLE]),
         };
         while found.len() < limit {
             let page = self.0.scan(&from, &end, 1000, false);
@@ -275,7 +280,7 @@ impl Reader<'_> {
         older_than: Time,
         after_entry: Option<(Time, InodeId)>,
     ) -> FsResult<Vec<DirtyInode>> {
-        self.queue(older_than, after_entry, limit, |stage| stage == 0)
+        self.scan_dirty_queue(older_than, after_entry, limit, |stage| stage == 0)
     }
 
     /// Running flushes. A new leader aborts those in Sealing. Those in Flushing are settled by the
@@ -285,14 +290,14 @@ impl Reader<'_> {
         limit: usize,
         after_entry: Option<(Time, InodeId)>,
     ) -> FsResult<Vec<DirtyInode>> {
-        self.queue(Time(i64::MAX), after_entry, limit, |stage| stage != 0)
+        self.scan_dirty_queue(Time(i64::MAX), after_entry, limit, |stage| stage != 0)
     }
 
     /// Dirty inodes of a subtree. `walk` comes from [`Reader::dirty_walk`], and [`Walk::is_done`]
     /// shows its end. Each call visits up to `limit` entries.
     pub fn dirty_under(&self, walk: &mut Walk, limit: usize) -> FsResult<Vec<DirtyInode>> {
         let mut dirty = Vec::new();
-        for id in self.walk_on(walk, limit)? {
+        for id in self.continue_walk(walk, limit)? {
             dirty.extend(self.dirty_inode(id)?);
             let file = self.file_of(id)?;
             if file != id {
@@ -325,7 +330,7 @@ impl Reader<'_> {
 
     /// All inodes below a directory (for evict and warm), walked as in [`Reader::dirty_under`].
     pub fn inodes_under(&self, walk: &mut Walk, limit: usize) -> FsResult<Vec<InodeId>> {
-        self.walk_on(walk, limit)?.into_iter().map(|id| self.file_of(id)).collect()
+        self.continue_walk(walk, limit)?.into_iter().map(|id| self.file_of(id)).collect()
     }
 
     /// Whether the inode is a regular file that has an object at the key of its path.
@@ -338,7 +343,7 @@ impl Reader<'_> {
     /// The object to compare with S3. `None`: the inode is dirty, or has no object.
     pub fn revalidation(&self, inode: InodeId) -> FsResult<Option<Revalidation>> {
         let n = self.inode(inode)?;
-        let Some(b) = n.stored() else { return Ok(None) };
+        let Some(b) = n.clean_object() else { return Ok(None) };
         if self.target_key(&n)?.as_ref() != Some(&b.key) {
             return Ok(None);
         }
@@ -409,7 +414,7 @@ impl Reader<'_> {
         listed: Option<(&IngestObject, Time)>,
     ) -> FsResult<bool> {
         let n = self.inode(inode)?;
-        let Some(known) = n.stored().filter(|_| n.validated < begun) else {
+        let Some(known) = n.clean_object().filter(|_| n.validated < begun) else {
             return Ok(false);
         };
         // The same bytes may have been written again since, with other attributes.
@@ -430,8 +435,11 @@ impl Reader<'_> {
         end: Option<&str>,
         limit: usize,
     ) -> FsResult<Vec<(String, InodeId)>> {
-        let first = key(OWNER, &[from.as_bytes()]);
-        let last = end.map_or_else(|| prefix_end(&[OWNER]), |end| key(OWNER, &[end.as_bytes()]));
+        let first = key(KEY_OWNER_TABLE, &[from.as_bytes()]);
+        let last = end.map_or_else(
+            || prefix_end(&[KEY_OWNER_TABLE]),
+            |end| key(KEY_OWNER_TABLE, &[end.as_bytes()]),
+        );
         let found = self.0.scan(&first, &last, limit, false).into_iter();
         found
             .map(|(k, v)| {
@@ -450,14 +458,14 @@ impl Reader<'_> {
             moves: self.counter(Counter::Moves)?
                 + u64::from(self.is_stamping()?)
                 + u64::from(self.has_job_steps(self.clock()?)?),
-            lingering: u64::from(self.any_with_prefix(&[LINGERING])),
-            messages: u64::from(self.any_with_prefix(&[OUTBOX])),
+            lingering: u64::from(self.any_with_prefix(&[UNLINKED_LEASED_TABLE])),
+            messages: u64::from(self.any_with_prefix(&[OUTBOX_TABLE])),
         })
     }
 
     /// Counts for the status.
     pub fn counts(&self) -> FsResult<MachineCounts> {
-        let oldest = self.scan_prefix(&[DIRTY], None, 1);
+        let oldest = self.scan_prefix(&[DIRTY_QUEUE_TABLE], None, 1);
         Ok(MachineCounts {
             inodes: self.counter(Counter::Inodes)?,
             used_bytes: self.counter(Counter::UsedBytes)?,

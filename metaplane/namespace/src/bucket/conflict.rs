@@ -9,11 +9,11 @@ use ebb_metaplane_protocol::flush::{ForeignObject, IngestAttrs, IngestObject, Mo
 use ebb_metaplane_protocol::{FileKind, FsResult};
 
 /// Room in a key for `/<offset>-<length>` (R36).
-const RANGE_NAME_BYTES: usize = 32;
+const RANGE_SUFFIX_BYTES_MAX: usize = 32;
 
 impl Ctx<'_> {
     /// Handles a foreign `object` that the flush of `id` found at `s3_key`.
-    pub(crate) fn conflict(
+    pub(crate) fn resolve_key_conflict(
         &mut self,
         id: InodeId,
         s3_key: &str,
@@ -21,12 +21,12 @@ impl Ctx<'_> {
     ) -> FsResult<()> {
         // Our object at this key was overwritten. If it was the inode's base, reads of clean ranges
         // now return EIO (I4), and a flush can store the file only if all of it is dirty.
-        self.disown(s3_key, id)?;
+        self.clear_key_owner(s3_key, id)?;
         let n = self.read().inode(id)?;
         if self.read().target_key(&n)?.as_deref() == Some(s3_key) {
             self.rename_for_conflict(id)?;
         }
-        self.adopt_at_key(s3_key, object)
+        self.import_foreign_object(s3_key, object)
     }
 
     /// Renames the inode to `name.conflict-<id>`.
@@ -37,11 +37,11 @@ impl Ctx<'_> {
         self.delete_entry(parent, &old);
         self.put_entry_of(parent, &new, &n);
         self.note_outside_name(parent)?;
-        self.note_depth(parent, new.len() + RANGE_NAME_BYTES)?;
+        self.raise_max_key_length(parent, new.len() + RANGE_SUFFIX_BYTES_MAX)?;
         let now = self.now;
         self.update(id, |n| {
             n.name = new;
-            n.changed(now);
+            n.record_attr_change(now);
         })?;
         self.touch_dir(parent, 0)
     }
@@ -53,7 +53,7 @@ impl Ctx<'_> {
         name: &[u8],
         id: InodeId,
     ) -> FsResult<Vec<u8>> {
-        let before = self.read().prefix_of(dir)?.len() + RANGE_NAME_BYTES;
+        let before = self.read().prefix_of(dir)?.len() + RANGE_SUFFIX_BYTES_MAX;
         let name_bytes_max = KEY_BYTES_MAX.saturating_sub(before).min(NAME_BYTES_MAX);
         for salt in 0u32.. {
             let suffix = match salt {
@@ -65,7 +65,7 @@ impl Ctx<'_> {
                 keep -= 1;
             }
             let candidate = [&name[..keep], suffix.as_bytes()].concat();
-            let here = self.read().name_elsewhere(dir, &candidate)?.is_none();
+            let here = self.read().other_shard_for_name(dir, &candidate)?.is_none();
             if here && self.read().entry(dir, &candidate)?.is_none() {
                 return Ok(candidate);
             }
@@ -75,12 +75,16 @@ impl Ctx<'_> {
 
     /// Adds a foreign object under its name, unless that name is in use. Directories on its path
     /// that were renamed or removed meanwhile are made again: a foreign object is never hidden.
-    pub(crate) fn adopt_at_key(&mut self, s3_key: &str, object: &ForeignObject) -> FsResult<()> {
+    pub(crate) fn import_foreign_object(
+        &mut self,
+        s3_key: &str,
+        object: &ForeignObject,
+    ) -> FsResult<()> {
         if self.read().owner_of(s3_key)?.is_some() || s3_key.ends_with('/') {
             return Ok(());
         }
         let mut names: Vec<&str> = s3_key.split('/').collect();
-        if self.read().name_elsewhere(InodeId::ROOT, names[0].as_bytes())?.is_some() {
+        if self.read().other_shard_for_name(InodeId::ROOT, names[0].as_bytes())?.is_some() {
             return Ok(());
         }
         let Some(name) = names.pop() else { return Ok(()) };
@@ -102,7 +106,7 @@ impl Ctx<'_> {
         }
         let found =
             IngestObject { key: s3_key.to_owned(), etag: object.etag.clone(), size: object.size };
-        self.create_found(parent, name.as_bytes(), Some(&found), &object.attrs)?;
+        self.create_inode_from_s3(parent, name.as_bytes(), Some(&found), &object.attrs)?;
         self.touch_dir(parent, 0)
     }
 
@@ -123,9 +127,9 @@ impl Ctx<'_> {
             complete: true,
             foreign: false,
         };
-        let id = self.create_found(parent, name, None, &attrs)?;
+        let id = self.create_inode_from_s3(parent, name, None, &attrs)?;
         let now = self.now;
-        self.update(id, |n| n.changed(now))?;
+        self.update(id, |n| n.record_attr_change(now))?;
         self.touch_dir(parent, 0)?;
         Ok(id)
     }

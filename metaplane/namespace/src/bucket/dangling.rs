@@ -17,11 +17,11 @@
 //! object of ours. A key with [`DANGLING_PER_KEY_MAX`] such requests starts nothing more.
 
 use crate::Reader;
-use crate::bucket::key_state::{Expected, KeyState, Mutation};
+use crate::bucket::key_state::{ExpectedObject, KeyState, Mutation};
 use crate::limits::DANGLING_PER_KEY_MAX;
 use crate::state::counters::Counter;
 use crate::state::inode::Inode;
-use crate::state::tables::{Ctx, KEY, after, corrupt};
+use crate::state::tables::{Ctx, KEY_STATE_TABLE, after, corrupt};
 use ebb_dataplane_protocol::{Backing, InodeId, LayoutVersion, STRIPE_BYTES, codec};
 use ebb_metaplane_protocol::flush::LeftOver;
 use ebb_metaplane_protocol::{FsResult, Time};
@@ -29,8 +29,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// Requests that can land only while `condition` holds.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct Dangling {
-    condition: Expected,
+pub(crate) struct DanglingRequests {
+    condition: ExpectedObject,
     /// Length of the object that the condition names, where known.
     length: Option<u64>,
     /// Nonce and effect of each request.
@@ -40,18 +40,18 @@ pub(crate) struct Dangling {
 }
 
 /// A store that is about to begin.
-pub(crate) struct Intent<'a> {
+pub(crate) struct PlannedUpload<'a> {
     pub(crate) what: &'a Mutation,
     pub(crate) length: u64,
     /// Etag of the object that it copies: its own object will have the same.
-    pub(crate) same_as: Option<&'a str>,
+    pub(crate) copied_etag: Option<&'a str>,
     /// The object at this key whose clean bytes go into the store.
     pub(crate) base: Option<(InodeId, &'a str)>,
 }
 
 /// How an object is sent to S3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum UploadForm {
     /// The best upload method for its size.
     Usual,
     /// As a multipart upload, even if of one part.
@@ -59,37 +59,37 @@ pub(crate) enum Form {
 }
 
 /// Flag in a store's `meta_version`: it used a multipart upload.
-const IN_PARTS: u64 = 1 << 63;
+const MULTIPART_FLAG: u64 = 1 << 63;
 
 impl Mutation {
     /// Adds the form to a remembered store: the same bytes in another form have another etag.
-    pub(crate) fn in_form(mut self, form: Form) -> Self {
-        if let (Self::Store { meta_version, .. }, Form::Parts) = (&mut self, form) {
-            *meta_version |= IN_PARTS;
+    pub(crate) fn with_upload_form(mut self, form: UploadForm) -> Self {
+        if let (Self::Store { meta_version, .. }, UploadForm::Parts) = (&mut self, form) {
+            *meta_version |= MULTIPART_FLAG;
         }
         self
     }
 }
 
 /// Whether an etag is that of a multipart upload.
-fn is_of_parts(etag: &str) -> bool {
+fn is_multipart_etag(etag: &str) -> bool {
     etag.contains('-')
 }
 
-impl Dangling {
+impl DanglingRequests {
     /// Whether one of the requests could overwrite the result of a store.
-    fn may_hit(&self, store: &Intent<'_>, form: Form) -> bool {
-        let Expected::Etag(etag) = &self.condition else { return false };
+    fn may_overwrite(&self, store: &PlannedUpload<'_>, form: UploadForm) -> bool {
+        let ExpectedObject::Etag(etag) = &self.condition else { return false };
         // The same bytes and attributes in the same form do no harm.
-        let same = store.what.clone().in_form(form);
+        let same = store.what.clone().with_upload_form(form);
         if self.requests.iter().all(|(_, what)| *what == same) {
             return false;
         }
-        if let Some(known) = store.same_as {
+        if let Some(known) = store.copied_etag {
             return known == etag;
         }
-        let in_parts = form == Form::Parts || store.length > STRIPE_BYTES;
-        if in_parts != is_of_parts(etag) || self.length.is_some_and(|l| l != store.length) {
+        let in_parts = form == UploadForm::Parts || store.length > STRIPE_BYTES;
+        if in_parts != is_multipart_etag(etag) || self.length.is_some_and(|l| l != store.length) {
             return false;
         }
         if store.length == 0 {
@@ -105,7 +105,7 @@ impl Dangling {
 
 impl KeyState {
     /// Remembers an attempt that is given up. Its condition was the present `expected`.
-    pub(crate) fn leave_dangling(
+    pub(crate) fn add_dangling_request(
         &mut self,
         nonce: u128,
         what: Mutation,
@@ -119,7 +119,7 @@ impl KeyState {
                 d.until = d.until.max(until);
                 d.requests.push((nonce, what));
             }
-            None => self.dangling.push(Dangling {
+            None => self.dangling.push(DanglingRequests {
                 condition: self.expected.clone(),
                 length,
                 requests: vec![(nonce, what)],
@@ -129,12 +129,12 @@ impl KeyState {
     }
 
     /// Forgets requests whose time is over.
-    pub(crate) fn forget_lapsed(&mut self, now: Time) {
+    pub(crate) fn drop_expired_requests(&mut self, now: Time) {
         self.dangling.retain(|d| d.until > now);
     }
 
     /// Removes a request whose object was found, as it can't land again. Returns its effect.
-    fn landed(&mut self, nonce: u128) -> Option<Mutation> {
+    fn take_landed_request(&mut self, nonce: u128) -> Option<Mutation> {
         let mut found = None;
         for d in &mut self.dangling {
             if let Some(i) = d.requests.iter().position(|(n, _)| *n == nonce) {
@@ -146,45 +146,52 @@ impl KeyState {
     }
 
     /// Whether a final check is due, because a request has expired.
-    pub(crate) fn has_lapsed(&self, now: Time) -> bool {
+    pub(crate) fn has_expired_request(&self, now: Time) -> bool {
         self.dangling.iter().any(|d| d.until <= now)
     }
 
     /// When the last of the requests expires.
-    pub(crate) fn dangles_until(&self) -> Option<Time> {
+    pub(crate) fn last_request_expires_at(&self) -> Option<Time> {
         self.dangling.iter().map(|d| d.until).max()
     }
 
     /// Whether the key has its maximum of requests. Expired requests count until the final check,
     /// because they may have landed.
-    fn is_full(&self) -> bool {
+    fn has_max_dangling_requests(&self) -> bool {
         self.dangling.iter().map(|d| d.requests.len()).sum::<usize>() >= DANGLING_PER_KEY_MAX
     }
 
     /// The form that a store may use; `None`: it must wait.
-    pub(crate) fn form_of(&self, store: &Intent<'_>) -> Option<Form> {
-        let forms: &[Form] = match store.same_as {
+    pub(crate) fn safe_upload_form(&self, store: &PlannedUpload<'_>) -> Option<UploadForm> {
+        let forms: &[UploadForm] = match store.copied_etag {
             // The same bytes keep their etag: readers see no change, however late it lands.
-            Some(known) if is_of_parts(known) => &[Form::Parts],
-            Some(_) => &[Form::Usual],
-            None if (1..=STRIPE_BYTES).contains(&store.length) => &[Form::Usual, Form::Parts],
+            Some(known) if is_multipart_etag(known) => &[UploadForm::Parts],
+            Some(_) => &[UploadForm::Usual],
+            None if (1..=STRIPE_BYTES).contains(&store.length) => {
+                &[UploadForm::Usual, UploadForm::Parts]
+            }
             // Empty objects have only one etag, and longer files are multipart uploads anyway.
-            None => &[Form::Usual],
+            None => &[UploadForm::Usual],
         };
-        let is_hit = |form| self.dangling.iter().any(|d| d.may_hit(store, form));
-        forms.iter().copied().filter(|_| !self.is_full()).find(|form| !is_hit(*form))
+        let is_hit = |form| self.dangling.iter().any(|d| d.may_overwrite(store, form));
+        forms
+            .iter()
+            .copied()
+            .filter(|_| !self.has_max_dangling_requests())
+            .find(|form| !is_hit(*form))
     }
 
     /// Whether a delete must wait.
-    pub(crate) fn delete_waits(&self) -> bool {
-        self.is_full() || self.dangling.iter().any(|d| d.condition == Expected::Absent)
+    pub(crate) fn must_delay_delete(&self) -> bool {
+        self.has_max_dangling_requests()
+            || self.dangling.iter().any(|d| d.condition == ExpectedObject::Absent)
     }
 
     /// Whether a lost request may still overwrite or delete the object of `store`, because its
     /// condition names an older object with the same etag.
-    pub(crate) fn may_be_hit(&self, store: &Mutation, etag: &str) -> bool {
+    pub(crate) fn may_be_overwritten(&self, store: &Mutation, etag: &str) -> bool {
         self.dangling.iter().any(|d| {
-            matches!(&d.condition, Expected::Etag(e) if e == etag)
+            matches!(&d.condition, ExpectedObject::Etag(e) if e == etag)
                 && d.requests.iter().any(|(_, what)| what != store)
         })
     }
@@ -193,7 +200,7 @@ impl KeyState {
 impl Reader<'_> {
     /// Keys with requests that may still land, and until when; at most `limit`. For status.
     pub fn dangling_keys(&self, limit: usize) -> FsResult<Vec<(String, Time)>> {
-        self.dangling_where(limit, |_| true)
+        self.dangling_keys_matching(limit, |_| true)
     }
 
     /// The keys of [`Self::dangling_keys`] whose delete has to wait until the requests have
@@ -201,24 +208,26 @@ impl Reader<'_> {
     pub fn delayed_deletes(&self, limit: usize) -> FsResult<Vec<(String, Time)>> {
         match self.counter(Counter::PendingKeys)? {
             0 => Ok(Vec::new()),
-            _ => self.dangling_where(limit, |state| state.delete && state.delete_waits()),
+            _ => self
+                .dangling_keys_matching(limit, |state| state.delete && state.must_delay_delete()),
         }
     }
 
-    fn dangling_where(
+    fn dangling_keys_matching(
         &self,
         limit: usize,
         is_wanted: impl Fn(&KeyState) -> bool,
     ) -> FsResult<Vec<(String, Time)>> {
         let mut found = Vec::new();
-        let mut from = vec![KEY];
+        let mut from = vec![KEY_STATE_TABLE];
         while found.len() < limit {
-            let page = self.scan_prefix(&[KEY], Some(&from), 1000);
+            let page = self.scan_prefix(&[KEY_STATE_TABLE], Some(&from), 1000);
             let Some((last, _)) = page.last() else { break };
             from = after(last);
             for (k, v) in page {
                 let state: KeyState = codec::decode(&v).map_err(|_| corrupt("key state"))?;
-                let Some(until) = state.dangles_until().filter(|_| is_wanted(&state)) else {
+                let Some(until) = state.last_request_expires_at().filter(|_| is_wanted(&state))
+                else {
                     continue;
                 };
                 let key = String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt("key"))?;
@@ -245,8 +254,8 @@ impl Ctx<'_> {
     /// nodes. The file doesn't become clean.
     pub(crate) fn record_late_object(&mut self, s3_key: &str, found: &LeftOver) -> FsResult<()> {
         let mut state = self.read().key_state_or_owner(s3_key)?;
-        let what = state.landed(found.nonce);
-        state.expected = Expected::Etag(found.etag.clone());
+        let what = state.take_landed_request(found.nonce);
+        state.expected = ExpectedObject::Etag(found.etag.clone());
         self.put_key(s3_key, &state)?;
         let Some(Mutation::Store { inode, .. }) = what else { return Ok(()) };
         if self.read().owner_of(s3_key)? != Some(inode) {

@@ -4,11 +4,11 @@
 //! adds no name whose key we have deleted, are about to delete, or still use for an inode that
 //! moved.
 
-use crate::bucket::key_state::{Expected, KeyState};
+use crate::bucket::key_state::{ExpectedObject, KeyState};
 use crate::limits::{KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
 use crate::state::counters::Counter;
 use crate::state::dirtiness::Phase;
-use crate::state::inode::{Inode, Loaded};
+use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::{Directory, Origin};
 use crate::state::tables::*;
 use crate::tree::directory::check_name;
@@ -21,7 +21,7 @@ use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
 /// Maximum number of remembered deletes that are read for one directory of a listing. If there are
 /// more, the directory may only be added by a later listing.
-const DELETED_MAX: usize = 1_000;
+const TOMBSTONES_SCANNED_MAX: usize = 1_000;
 
 impl Ctx<'_> {
     pub(crate) fn ingest(
@@ -58,7 +58,7 @@ impl Ctx<'_> {
         }
         self.save(d)?;
         if page.next.is_none() {
-            self.add_incomplete(dir, -1)?;
+            self.add_unlisted_dir_count(dir, -1)?;
         }
         Ok(())
     }
@@ -76,7 +76,7 @@ impl Ctx<'_> {
             }
             return Ok(());
         }
-        if self.read().name_elsewhere(dir, &e.name)?.is_some() {
+        if self.read().other_shard_for_name(dir, &e.name)?.is_some() {
             return Ok(());
         }
         let is_dir = e.attrs.kind == FileKind::Directory;
@@ -88,24 +88,24 @@ impl Ctx<'_> {
         }
         let object = e.object.as_ref().filter(|o| !o.etag.is_empty());
         if let Some(existing) = self.read().holder(dir, &e.name)? {
-            if is_dir || !self.read().is_left_over(existing)? {
+            if is_dir || !self.read().is_obsolete_empty_dir(existing)? {
                 let kind = self.read().find_inode(existing)?.map(|n| n.is_dir());
-                if kind == Some(!is_dir) && !self.is_ours(&s3_key, is_dir, listed_at)? {
+                if kind == Some(!is_dir) && !self.is_own_key(&s3_key, is_dir, listed_at)? {
                     self.note_unmappable(dir, &e.name, &s3_key);
                 }
                 return self.ingest_existing(existing, object, &e.attrs);
             }
             // Other programs deleted everything below the directory, and made a file of its name.
             self.delete_entry(dir, &e.name);
-            self.touch_dir_only(dir, -1)?;
+            self.touch_dir_without_dirtying(dir, -1)?;
             self.drop_name(existing, None)?;
         }
-        if self.is_ours(&s3_key, is_dir, listed_at)? {
+        if self.is_own_key(&s3_key, is_dir, listed_at)? {
             return Ok(());
         }
-        let id = self.create_found(dir, &e.name, object, &e.attrs)?;
+        let id = self.create_inode_from_s3(dir, &e.name, object, &e.attrs)?;
         match e.attrs.more.link().filter(|_| e.attrs.complete) {
-            Some(tag) => self.join(id, tag),
+            Some(tag) => self.merge_by_link_tag(id, tag),
             None => Ok(()),
         }
     }
@@ -118,13 +118,13 @@ impl Ctx<'_> {
         attrs: &IngestAttrs,
     ) -> FsResult<()> {
         match object {
-            Some(o) => self.set_found_attrs(id, &o.etag, attrs),
+            Some(o) => self.set_attrs_from_head(id, &o.etag, attrs),
             None => Ok(()),
         }
     }
 
     /// Whether the object of a listing (or any object below a directory's key) is or was ours.
-    fn is_ours(&self, s3_key: &str, is_dir: bool, listed_at: u64) -> FsResult<bool> {
+    fn is_own_key(&self, s3_key: &str, is_dir: bool, listed_at: u64) -> FsResult<bool> {
         let r = self.read();
         let ours = r.owner_of(s3_key)?.is_some()
             || r.key_state(s3_key)?.is_some()
@@ -134,34 +134,38 @@ impl Ctx<'_> {
         }
         let below = |table| key(table, &[s3_key.as_bytes()]);
         // A key has a record while it has an object of ours, or may still get one.
-        Ok(r.any_with_prefix(&below(OWNER))
-            || r.any_with_prefix(&below(KEY))
-            || self.deleted_below(s3_key, listed_at)?)
+        Ok(r.any_with_prefix(&below(KEY_OWNER_TABLE))
+            || r.any_with_prefix(&below(KEY_STATE_TABLE))
+            || self.has_delete_below_since(s3_key, listed_at)?)
     }
 
     /// Whether an object of ours below a prefix was deleted after `listed_at`; also true if that
     /// can't be known.
-    fn deleted_below(&self, prefix: &str, listed_at: u64) -> FsResult<bool> {
+    fn has_delete_below_since(&self, prefix: &str, listed_at: u64) -> FsResult<bool> {
         let r = self.read();
-        let tombstones = r.scan_prefix(&key(TOMBSTONE, &[prefix.as_bytes()]), None, DELETED_MAX);
+        let tombstones = r.scan_prefix(
+            &key(TOMBSTONE_TABLE, &[prefix.as_bytes()]),
+            None,
+            TOMBSTONES_SCANNED_MAX,
+        );
         for (_, v) in &tombstones {
             if u64_at(v, 0)? > listed_at {
                 return Ok(true);
             }
         }
-        if tombstones.len() < DELETED_MAX {
+        if tombstones.len() < TOMBSTONES_SCANNED_MAX {
             return Ok(false);
         }
         // There are more: check all deletes since then, of any key.
-        let from = key(TOMBSTONE_AGE, &[&be(listed_at + 1)]);
-        let since = r.scan_prefix(&[TOMBSTONE_AGE], Some(&from), DELETED_MAX);
+        let from = key(TOMBSTONE_AGE_TABLE, &[&be(listed_at + 1)]);
+        let since = r.scan_prefix(&[TOMBSTONE_AGE_TABLE], Some(&from), TOMBSTONES_SCANNED_MAX);
         let here =
             |age_key: &[u8]| age_key.get(9..).is_some_and(|k| k.starts_with(prefix.as_bytes()));
-        Ok(since.len() == DELETED_MAX || since.iter().any(|(k, _)| here(k)))
+        Ok(since.len() == TOMBSTONES_SCANNED_MAX || since.iter().any(|(k, _)| here(k)))
     }
 
     /// Makes a clean inode for an object that is in S3.
-    pub(crate) fn create_found(
+    pub(crate) fn create_inode_from_s3(
         &mut self,
         parent: InodeId,
         name: &[u8],
@@ -188,31 +192,34 @@ impl Ctx<'_> {
             n.size = if is_dir { 0 } else { o.size };
         }
         self.set_attrs(&mut n, attrs);
-        self.inherit(&mut n, attrs.complete && object.is_none())?;
-        self.save(Loaded::created(n))?;
+        self.inherit_parent_policy(&mut n, attrs.complete && object.is_none())?;
+        self.save(LoadedInode::created(n))?;
         if let Some(o) = object {
             self.set_owner(&o.key, id);
             // The etag now follows from the owner's inode, so bring the key's old record in line
             // with it.
             if let Some(k) = self.read().key_state(&o.key)? {
-                self.put_key(&o.key, &KeyState { expected: Expected::Etag(o.etag.clone()), ..k })?;
+                self.put_key(
+                    &o.key,
+                    &KeyState { expected: ExpectedObject::Etag(o.etag.clone()), ..k },
+                )?;
             }
         }
         self.put_entry(parent, name, id);
         self.note_outside_name(parent)?;
-        self.note_depth(parent, name.len() + usize::from(is_dir))?;
+        self.raise_max_key_length(parent, name.len() + usize::from(is_dir))?;
         if is_dir {
             let mut p = self.read().inode(parent)?;
             p.nlink += 1;
             self.save(p)?;
-            self.add_incomplete(parent, 1)?;
+            self.add_unlisted_dir_count(parent, 1)?;
         }
         Ok(id)
     }
 
     /// Sets the attributes of an inode known only from a LIST, from a HEAD of the same object. An
     /// empty etag stands for a directory without a marker.
-    pub(crate) fn set_found_attrs(
+    pub(crate) fn set_attrs_from_head(
         &mut self,
         id: InodeId,
         etag: &str,
@@ -235,7 +242,7 @@ impl Ctx<'_> {
         }
         n.kind = attrs.kind;
         self.set_attrs(&mut n, attrs);
-        self.inherit(&mut n, etag.is_empty())?;
+        self.inherit_parent_policy(&mut n, etag.is_empty())?;
         let marker = (n.is_dir() && n.layout.backing.is_none() && !etag.is_empty())
             .then(|| self.read().target_key(&n))
             .transpose()?
@@ -249,7 +256,7 @@ impl Ctx<'_> {
             self.set_owner(&k, id);
         }
         match attrs.more.link() {
-            Some(tag) => self.join(id, tag),
+            Some(tag) => self.merge_by_link_tag(id, tag),
             None => Ok(()),
         }
     }
@@ -257,7 +264,7 @@ impl Ctx<'_> {
     /// Takes over an outside change, and returns whether it did. The inode must be in the state
     /// that the leader saw, and have no new bytes: it is clean, or only its name or attributes are
     /// dirty, which then stay dirty.
-    pub(crate) fn adopt(&mut self, a: &Adopt) -> FsResult<bool> {
+    pub(crate) fn apply_outside_change(&mut self, a: &Adopt) -> FsResult<bool> {
         let Some(mut n) = self.read().find_inode(a.inode)? else { return Ok(false) };
         let Some(backing) = n.layout.backing.clone() else { return Ok(false) };
         let untouched = match n.phase {
@@ -275,7 +282,7 @@ impl Ctx<'_> {
         }
         n.validated = self.now;
         if n.link_of().is_some() {
-            return self.adopt_name(n, &backing, a.object.as_ref()).map(|()| true);
+            return self.adopt_hard_link_change(n, &backing, a.object.as_ref()).map(|()| true);
         }
         match &a.object {
             Some(o) if o.etag == backing.etag => {
@@ -283,10 +290,10 @@ impl Ctx<'_> {
                 let again = n.phase == Phase::Clean && n.attrs_complete && !n.has_links();
                 if again && n.kind == o.attrs.kind {
                     self.set_attrs(&mut n, &o.attrs);
-                    n.touch(self.now);
+                    n.advance_ctime(self.now);
                 }
                 self.save(n)?;
-                self.set_found_attrs(a.inode, &o.etag, &o.attrs)?;
+                self.set_attrs_from_head(a.inode, &o.etag, &o.attrs)?;
             }
             Some(o) => {
                 n.layout.content = ContentId(n.layout.content.0 + 1);
@@ -309,14 +316,14 @@ impl Ctx<'_> {
                 let ours = n.meta_version != n.stored_meta;
                 let kind_fits =
                     o.attrs.kind == n.kind || (!n.is_dir() && o.attrs.kind != FileKind::Directory);
-                self.unjoin(&mut n);
+                self.unregister_link_tag(&mut n);
                 if ours {
                     n.mtime = o.attrs.mtime;
                 } else if kind_fits {
                     n.kind = o.attrs.kind;
                     self.set_attrs(&mut n, &o.attrs);
                 }
-                n.touch(self.now);
+                n.advance_ctime(self.now);
                 n.set_foreign(o.attrs.foreign);
                 n.set_base_replaced(false);
                 let linked = n.has_links();
@@ -325,14 +332,14 @@ impl Ctx<'_> {
                     self.mark_links_dirty(a.inode, self.now)?;
                 }
                 if let Some(k) = self.read().key_state(&backing.key)? {
-                    let expected = Expected::Etag(o.etag.clone());
+                    let expected = ExpectedObject::Etag(o.etag.clone());
                     self.put_key(&backing.key, &KeyState { expected, ..k })?;
                 }
             }
             None if n.is_dir() => {
                 n.layout.backing = None;
                 self.save(n)?;
-                self.disown(&backing.key, a.inode)?;
+                self.clear_key_owner(&backing.key, a.inode)?;
             }
             None => {
                 let (parent, name) = (n.parent, n.name.clone());
@@ -343,9 +350,9 @@ impl Ctx<'_> {
                 }
                 let named = self.read().target_key(&n)?;
                 self.save(n)?;
-                self.disown(&backing.key, a.inode)?;
+                self.clear_key_owner(&backing.key, a.inode)?;
                 self.delete_entry(parent, &name);
-                self.touch_dir_only(parent, 0)?;
+                self.touch_dir_without_dirtying(parent, 0)?;
                 self.drop_name(a.inode, named.as_deref())?;
             }
         }
@@ -356,9 +363,9 @@ impl Ctx<'_> {
 impl Ctx<'_> {
     /// Compares another name of a file with its object in S3. If another program wrote the object,
     /// the name becomes a new file with it. If the object is gone, the name goes, too.
-    fn adopt_name(
+    fn adopt_hard_link_change(
         &mut self,
-        link: Loaded,
+        link: LoadedInode,
         backing: &Backing,
         object: Option<&ForeignObject>,
     ) -> FsResult<()> {
@@ -368,18 +375,18 @@ impl Ctx<'_> {
         let (id, parent, name) = (link.id, link.parent, link.name.clone());
         let named = self.read().target_key(&link)?;
         self.save(link)?;
-        self.disown(&backing.key, id)?;
+        self.clear_key_owner(&backing.key, id)?;
         self.delete_entry(parent, &name);
-        self.touch_dir_only(parent, 0)?;
+        self.touch_dir_without_dirtying(parent, 0)?;
         self.drop_name(id, named.as_deref())?;
-        object.map_or(Ok(()), |o| self.adopt_at_key(&backing.key, o))
+        object.map_or(Ok(()), |o| self.import_foreign_object(&backing.key, o))
     }
 
     /// A directory without a marker exists only because of the objects below it. It inherits its
     /// parent's policy, as one that is made here.
-    fn inherit(&mut self, n: &mut Inode, is_bare: bool) -> FsResult<()> {
+    fn inherit_parent_policy(&mut self, n: &mut Inode, is_bare: bool) -> FsResult<()> {
         if n.is_dir() && is_bare {
-            let inherited = self.read().inherited(n.parent)?;
+            let inherited = self.read().inherited_xattrs(n.parent)?;
             self.put_xattrs(n, &inherited);
         }
         Ok(())

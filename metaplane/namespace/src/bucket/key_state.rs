@@ -12,10 +12,10 @@
 //! store waits while a delete of its key is in flight.
 
 use crate::Reader;
-use crate::bucket::dangling::Dangling;
+use crate::bucket::dangling::DanglingRequests;
 use crate::limits::{TOMBSTONE_TTL_NS, TOMBSTONES_MAX};
 use crate::state::counters::Counter;
-use crate::state::inode::Loaded;
+use crate::state::inode::LoadedInode;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::control::PutCondition;
 use ebb_dataplane_protocol::{Generation, InodeId, codec};
@@ -27,12 +27,12 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// The object that we know to be at a key.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) enum Expected {
+pub(crate) enum ExpectedObject {
     Absent,
     Etag(String),
 }
 
-impl Expected {
+impl ExpectedObject {
     pub(crate) fn condition(&self) -> PutCondition {
         match self {
             Self::Absent => PutCondition::IfAbsent,
@@ -82,12 +82,12 @@ pub(crate) enum Mutation {
 /// The state of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct KeyState {
-    pub(crate) expected: Expected,
+    pub(crate) expected: ExpectedObject,
     pub(crate) attempt: Option<Attempt>,
     /// Whether a delete is due.
     pub(crate) delete: bool,
     /// Requests that were given up and may still land (R33).
-    pub(crate) dangling: Vec<Dangling>,
+    pub(crate) dangling: Vec<DanglingRequests>,
 }
 
 impl KeyState {
@@ -104,7 +104,7 @@ impl KeyState {
 
 impl Reader<'_> {
     pub(crate) fn key_state(&self, s3_key: &str) -> FsResult<Option<KeyState>> {
-        match self.0.get(&key(KEY, &[s3_key.as_bytes()])) {
+        match self.0.get(&key(KEY_STATE_TABLE, &[s3_key.as_bytes()])) {
             None => Ok(None),
             Some(b) => Ok(Some(codec::decode(&b).map_err(|_| corrupt("key state"))?)),
         }
@@ -112,7 +112,7 @@ impl Reader<'_> {
 
     /// The inode whose object is at the key.
     pub fn owner_of(&self, s3_key: &str) -> FsResult<Option<InodeId>> {
-        match self.0.get(&key(OWNER, &[s3_key.as_bytes()])) {
+        match self.0.get(&key(KEY_OWNER_TABLE, &[s3_key.as_bytes()])) {
             None => Ok(None),
             Some(v) => Ok(Some(InodeId(u64_at(&v, 0)?))),
         }
@@ -131,10 +131,10 @@ impl Reader<'_> {
         })
     }
 
-    fn owner_etag(&self, s3_key: &str) -> FsResult<Expected> {
-        let Some(owner) = self.owner_of(s3_key)? else { return Ok(Expected::Absent) };
+    fn owner_etag(&self, s3_key: &str) -> FsResult<ExpectedObject> {
+        let Some(owner) = self.owner_of(s3_key)? else { return Ok(ExpectedObject::Absent) };
         let backing = self.find_inode(owner)?.and_then(|n| n.layout.backing.clone());
-        Ok(backing.map_or(Expected::Absent, |b| Expected::Etag(b.etag)))
+        Ok(backing.map_or(ExpectedObject::Absent, |b| ExpectedObject::Etag(b.etag)))
     }
 
     /// Keys that need work, after `after_key` in key order: deletes to begin and requests to look
@@ -156,9 +156,10 @@ impl Reader<'_> {
             // The usual case: the only records belong to running flushes, of which there are many.
             return Ok(work);
         }
-        let mut from = after_key.map_or(vec![KEY], |k| after(&key(KEY, &[k.as_bytes()])));
+        let mut from = after_key
+            .map_or(vec![KEY_STATE_TABLE], |k| after(&key(KEY_STATE_TABLE, &[k.as_bytes()])));
         while work.len() < limit {
-            let page = self.scan_prefix(&[KEY], Some(&from), 1000);
+            let page = self.scan_prefix(&[KEY_STATE_TABLE], Some(&from), 1000);
             let Some((last, _)) = page.last() else { break };
             from = after(last);
             for (k, v) in page {
@@ -175,8 +176,8 @@ impl Reader<'_> {
                         let valid_ms = a.ambiguous.then(|| a.valid_ns.unsigned_abs() / 1_000_000);
                         KeyWorkKind::Resolve { nonces, inode, generation, length, method, valid_ms }
                     }
-                    None if state.has_lapsed(now) => KeyWorkKind::FinalCheck,
-                    None if state.delete && !state.delete_waits() => KeyWorkKind::Delete,
+                    None if state.has_expired_request(now) => KeyWorkKind::FinalCheck,
+                    None if state.delete && !state.must_delay_delete() => KeyWorkKind::Delete,
                     _ => continue,
                 };
                 let key = String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt("key"))?;
@@ -193,9 +194,10 @@ impl Reader<'_> {
     /// delay the delete (R33).
     pub fn deletes_due(&self, after_key: Option<&str>, limit: usize) -> FsResult<Vec<String>> {
         let mut due = Vec::new();
-        let mut from = after_key.map_or(vec![KEY], |k| after(&key(KEY, &[k.as_bytes()])));
+        let mut from = after_key
+            .map_or(vec![KEY_STATE_TABLE], |k| after(&key(KEY_STATE_TABLE, &[k.as_bytes()])));
         while due.len() < limit && self.counter(Counter::PendingKeys)? > 0 {
-            let page = self.scan_prefix(&[KEY], Some(&from), limit - due.len());
+            let page = self.scan_prefix(&[KEY_STATE_TABLE], Some(&from), limit - due.len());
             let Some((last, _)) = page.last() else { break };
             from = after(last);
             for (k, v) in page {
@@ -221,7 +223,7 @@ impl Reader<'_> {
 
     /// Sequence of the last delete of a key, while remembered.
     pub(crate) fn tombstone(&self, s3_key: &str) -> FsResult<Option<u64>> {
-        match self.0.get(&key(TOMBSTONE, &[s3_key.as_bytes()])) {
+        match self.0.get(&key(TOMBSTONE_TABLE, &[s3_key.as_bytes()])) {
             None => Ok(None),
             Some(v) => Ok(Some(u64_at(&v, 0)?)),
         }
@@ -232,7 +234,7 @@ impl Ctx<'_> {
     /// Saves a key's state, or deletes its record if the state follows from the owner.
     pub(crate) fn put_key(&mut self, s3_key: &str, state: &KeyState) -> FsResult<()> {
         let was = self.read().key_state(s3_key)?.is_some_and(|k| k.is_pending());
-        let k = key(KEY, &[s3_key.as_bytes()]);
+        let k = key(KEY_STATE_TABLE, &[s3_key.as_bytes()]);
         let idle = state.attempt.is_none() && !state.delete && state.dangling.is_empty();
         if idle && self.read().owner_etag(s3_key)? == state.expected {
             self.kv.delete(&k);
@@ -244,45 +246,45 @@ impl Ctx<'_> {
     }
 
     pub(crate) fn set_owner(&mut self, s3_key: &str, inode: InodeId) {
-        self.kv.put(&key(OWNER, &[s3_key.as_bytes()]), &be(inode.0));
+        self.kv.put(&key(KEY_OWNER_TABLE, &[s3_key.as_bytes()]), &be(inode.0));
     }
 
     /// Ends an inode's ownership of a key. The object is deleted, unless another inode has the
     /// name, whose store then uses the etag as its condition.
-    pub(crate) fn retire(&mut self, s3_key: &str, owner: InodeId) -> FsResult<()> {
+    pub(crate) fn release_key(&mut self, s3_key: &str, owner: InodeId) -> FsResult<()> {
         if self.read().owner_of(s3_key)? != Some(owner) {
-            return self.release_elsewhere(s3_key, owner);
+            return self.release_object_in_other_shard(s3_key, owner);
         }
         let state = self.read().key_state_or_owner(s3_key)?;
-        self.kv.delete(&key(OWNER, &[s3_key.as_bytes()]));
+        self.kv.delete(&key(KEY_OWNER_TABLE, &[s3_key.as_bytes()]));
         self.put_key(s3_key, &state)?;
-        self.reconsider(s3_key)
+        self.update_delete_decision(s3_key)
     }
 
     /// Ends the ownership of a key whose object is already gone.
-    pub(crate) fn disown(&mut self, s3_key: &str, owner: InodeId) -> FsResult<()> {
+    pub(crate) fn clear_key_owner(&mut self, s3_key: &str, owner: InodeId) -> FsResult<()> {
         if self.read().owner_of(s3_key)? != Some(owner) {
-            return self.release_elsewhere(s3_key, owner);
+            return self.release_object_in_other_shard(s3_key, owner);
         }
-        self.kv.delete(&key(OWNER, &[s3_key.as_bytes()]));
+        self.kv.delete(&key(KEY_OWNER_TABLE, &[s3_key.as_bytes()]));
         Ok(())
     }
 
     /// Decides whether the object at a key must be deleted.
-    pub(crate) fn reconsider(&mut self, s3_key: &str) -> FsResult<()> {
+    pub(crate) fn update_delete_decision(&mut self, s3_key: &str) -> FsResult<()> {
         let Some(mut state) = self.read().key_state(s3_key)? else { return Ok(()) };
         if state.attempt.is_some() {
             // Decided when the attempt is settled.
             return Ok(());
         }
-        state.delete = matches!(state.expected, Expected::Etag(_))
+        state.delete = matches!(state.expected, ExpectedObject::Etag(_))
             && self.read().owner_of(s3_key)?.is_none()
             && !self.read().is_key_wanted(s3_key)?;
         self.put_key(s3_key, &state)
     }
 
     /// Begins deletes, of keys that still have neither owner nor path.
-    pub(crate) fn key_begin(&mut self, keys: &[(String, u128)]) -> FsResult<Vec<String>> {
+    pub(crate) fn begin_key_deletes(&mut self, keys: &[(String, u128)]) -> FsResult<Vec<String>> {
         let mut go_on = Vec::new();
         for (s3_key, nonce) in keys {
             let Some(state) = self.read().key_state(s3_key)? else { continue };
@@ -293,10 +295,10 @@ impl Ctx<'_> {
                 }
                 continue;
             }
-            self.reconsider(s3_key)?;
+            self.update_delete_decision(s3_key)?;
             let Some(mut state) = self.read().key_state(s3_key)? else { continue };
-            let waits = state.delete_waits();
-            if !state.delete || waits || self.nonce_key(*nonce)?.is_some() {
+            let waits = state.must_delay_delete();
+            if !state.delete || waits || self.key_of_nonce(*nonce)?.is_some() {
                 continue;
             }
             state.attempt = Some(Attempt::begin(*nonce, Mutation::Delete));
@@ -312,8 +314,8 @@ impl Ctx<'_> {
         let mut go_on = Vec::new();
         for (s3_key, nonce) in keys {
             let Some(mut state) = self.read().key_state(s3_key)? else { continue };
-            let due = state.attempt.is_none() && state.has_lapsed(self.now);
-            if !due || self.nonce_key(*nonce)?.is_some() {
+            let due = state.attempt.is_none() && state.has_expired_request(self.now);
+            if !due || self.key_of_nonce(*nonce)?.is_some() {
                 continue;
             }
             state.attempt = Some(Attempt::begin(*nonce, Mutation::FinalCheck));
@@ -325,12 +327,12 @@ impl Ctx<'_> {
     }
 
     pub(crate) fn log_nonce(&mut self, nonce: u128, s3_key: &str) {
-        self.kv.put(&key(ATTEMPT, &[&nonce.to_be_bytes()]), s3_key.as_bytes());
+        self.kv.put(&key(NONCE_TABLE, &[&nonce.to_be_bytes()]), s3_key.as_bytes());
     }
 
     /// The key of an unsettled attempt.
-    pub(crate) fn nonce_key(&self, nonce: u128) -> FsResult<Option<String>> {
-        match self.kv.get(&key(ATTEMPT, &[&nonce.to_be_bytes()])) {
+    pub(crate) fn key_of_nonce(&self, nonce: u128) -> FsResult<Option<String>> {
+        match self.kv.get(&key(NONCE_TABLE, &[&nonce.to_be_bytes()])) {
             None => Ok(None),
             Some(v) => Ok(Some(String::from_utf8(v).map_err(|_| corrupt("attempt"))?)),
         }
@@ -338,16 +340,16 @@ impl Ctx<'_> {
 
     /// Notes that the reply to a mutation was lost. Until a lookup finds its object, the request
     /// may land, up to `valid_ms` after it is given up (R33).
-    pub(crate) fn doubt(&mut self, nonce: u128, valid_ms: u64) -> FsResult<()> {
-        let Some(s3_key) = self.nonce_key(nonce)? else { return Ok(()) };
+    pub(crate) fn record_lost_reply(&mut self, nonce: u128, valid_ms: u64) -> FsResult<()> {
+        let Some(s3_key) = self.key_of_nonce(nonce)? else { return Ok(()) };
         let Some(mut state) = self.read().key_state(&s3_key)? else { return Ok(()) };
         let Some(a) = state.attempt.as_mut().filter(|a| a.nonce == nonce) else { return Ok(()) };
         if a.what == Mutation::FinalCheck {
             // The leader that began the final check has died. The next leader repeats the check.
             state.attempt = None;
-            self.kv.delete(&key(ATTEMPT, &[&nonce.to_be_bytes()]));
+            self.kv.delete(&key(NONCE_TABLE, &[&nonce.to_be_bytes()]));
             self.put_key(&s3_key, &state)?;
-            return self.reconsider(&s3_key);
+            return self.update_delete_decision(&s3_key);
         }
         a.ambiguous = true;
         let valid_ms =
@@ -357,35 +359,35 @@ impl Ctx<'_> {
     }
 
     /// Settles a mutation. A repeated or unknown nonce changes nothing.
-    pub(crate) fn settle(&mut self, nonce: u128, result: &AttemptResult) -> FsResult<()> {
-        let Some(s3_key) = self.nonce_key(nonce)? else { return Ok(()) };
+    pub(crate) fn apply_s3_result(&mut self, nonce: u128, result: &AttemptResult) -> FsResult<()> {
+        let Some(s3_key) = self.key_of_nonce(nonce)? else { return Ok(()) };
         let Some(mut state) = self.read().key_state(&s3_key)? else { return Ok(()) };
         let Some(attempt) = state.attempt.take() else { return Ok(()) };
         if *result == AttemptResult::Ambiguous {
             state.attempt = Some(Attempt { ambiguous: true, ..attempt });
             return self.put_key(&s3_key, &state);
         }
-        self.kv.delete(&key(ATTEMPT, &[&nonce.to_be_bytes()]));
+        self.kv.delete(&key(NONCE_TABLE, &[&nonce.to_be_bytes()]));
         let landed = matches!(attempt.what, Mutation::Store { .. })
             && matches!(result, AttemptResult::Stored { .. });
         if attempt.valid_ns > 0 && !landed {
             let until = Time(self.now.0.saturating_add(attempt.valid_ns));
             let length = self.expected_length(&s3_key, &state)?;
-            state.leave_dangling(nonce, attempt.what.clone(), length, until);
+            state.add_dangling_request(nonce, attempt.what.clone(), length, until);
         }
         match &attempt.what {
             Mutation::Delete => {
                 state.delete = false;
                 match result {
                     AttemptResult::Deleted | AttemptResult::Missing => {
-                        state.expected = Expected::Absent;
+                        state.expected = ExpectedObject::Absent;
                         self.put_key(&s3_key, &state)?;
                         self.add_tombstone(&s3_key)?;
                     }
                     AttemptResult::Foreign(object) => {
-                        state.expected = Expected::Absent;
+                        state.expected = ExpectedObject::Absent;
                         self.put_key(&s3_key, &state)?;
-                        self.adopt_at_key(&s3_key, object)?;
+                        self.import_foreign_object(&s3_key, object)?;
                     }
                     AttemptResult::LeftOver(found) => {
                         self.put_key(&s3_key, &state)?;
@@ -396,7 +398,9 @@ impl Ctx<'_> {
             }
             Mutation::Store { inode, .. } => {
                 let hit = match result {
-                    AttemptResult::Stored { etag, .. } => state.may_be_hit(&attempt.what, etag),
+                    AttemptResult::Stored { etag, .. } => {
+                        state.may_be_overwritten(&attempt.what, etag)
+                    }
                     _ => false,
                 };
                 self.settle_store(*inode, nonce, &s3_key, state, result, hit)?;
@@ -409,17 +413,17 @@ impl Ctx<'_> {
                 // If the final check has failed, the expired requests stay, so that it is repeated.
                 if !matches!(result, AttemptResult::Failed(_)) {
                     let mut state = self.read().key_state_or_owner(&s3_key)?;
-                    state.forget_lapsed(self.now);
+                    state.drop_expired_requests(self.now);
                     self.put_key(&s3_key, &state)?;
                 }
             }
         }
-        self.reconsider(&s3_key)
+        self.update_delete_decision(&s3_key)
     }
 
     /// Length of the expected object at a key, if the key's owner has it.
     fn expected_length(&self, s3_key: &str, state: &KeyState) -> FsResult<Option<u64>> {
-        let Expected::Etag(etag) = &state.expected else { return Ok(None) };
+        let ExpectedObject::Etag(etag) = &state.expected else { return Ok(None) };
         let Some(owner) = self.read().owner_of(s3_key)? else { return Ok(None) };
         let backing = self.read().find_inode(owner)?.and_then(|n| n.layout.backing.clone());
         Ok(backing.filter(|b| b.etag == *etag).map(|b| b.length))
@@ -427,24 +431,26 @@ impl Ctx<'_> {
 
     /// Remembers a delete, so that an older listing doesn't bring the name back.
     fn add_tombstone(&mut self, s3_key: &str) -> FsResult<()> {
-        let k = key(TOMBSTONE, &[s3_key.as_bytes()]);
+        let k = key(TOMBSTONE_TABLE, &[s3_key.as_bytes()]);
         let mut count = self.read().counter(Counter::Tombstones)?;
         if let Some(old) = self.read().tombstone(s3_key)? {
-            self.kv.delete(&key(TOMBSTONE_AGE, &[&be(old), s3_key.as_bytes()]));
+            self.kv.delete(&key(TOMBSTONE_AGE_TABLE, &[&be(old), s3_key.as_bytes()]));
             count -= 1;
         }
         self.kv.put(&k, &be(self.sequence));
-        self.kv
-            .put(&key(TOMBSTONE_AGE, &[&be(self.sequence), s3_key.as_bytes()]), &be_time(self.now));
+        self.kv.put(
+            &key(TOMBSTONE_AGE_TABLE, &[&be(self.sequence), s3_key.as_bytes()]),
+            &be_time(self.now),
+        );
         count += 1;
         // Each delete also deletes up to two old records.
-        for (age_key, stamp) in self.read().scan_prefix(&[TOMBSTONE_AGE], None, 2) {
+        for (age_key, stamp) in self.read().scan_prefix(&[TOMBSTONE_AGE_TABLE], None, 2) {
             let old = time_at(&stamp, 0)?.0 < self.now.0.saturating_sub(TOMBSTONE_TTL_NS);
             if !old && count <= TOMBSTONES_MAX {
                 break;
             }
             let sequence = u64_at(&age_key, 1)?;
-            self.kv.delete(&key(TOMBSTONE, &[&age_key[9..]]));
+            self.kv.delete(&key(TOMBSTONE_TABLE, &[&age_key[9..]]));
             self.kv.delete(&age_key);
             // From now on, listings from before this delete are refused.
             self.kv.set_counter(Counter::OldestListing, sequence);
@@ -460,11 +466,11 @@ impl Ctx<'_> {
         let mut n = self.read().inode(id)?;
         if let Some(file) = n.link_of() {
             self.drop_link(n, file)?;
-        } else if !n.has_links() || !self.take_other_name(n.clone())? {
+        } else if !n.has_links() || !self.move_to_other_hard_link(n.clone())? {
             // The volume pass works by path, so it couldn't correct the volume id after the unlink.
             n.volume = self.read().volume_of(&n)?;
             n.nlink = 0;
-            n.touch(self.now);
+            n.advance_ctime(self.now);
             if n.is_file() && self.keep_if_maybe_open(id)? {
                 self.save(n)?;
             } else {
@@ -472,22 +478,22 @@ impl Ctx<'_> {
             }
         }
         match old_key {
-            Some(k) => self.reconsider(k),
+            Some(k) => self.update_delete_decision(k),
             None => Ok(()),
         }
     }
 
     /// Deletes an inode without name and handle, with its object and its data on the nodes.
-    pub(crate) fn remove_inode(&mut self, n: Loaded) -> FsResult<()> {
-        let (inode, alloc_limit, file) = (n.id, n.reach(), n.is_file());
+    pub(crate) fn remove_inode(&mut self, n: LoadedInode) -> FsResult<()> {
+        let (inode, alloc_limit, file) = (n.id, n.end_offset_on_nodes(), n.is_file());
         if let Some(b) = &n.layout.backing {
             // Must come before the record with the etag is deleted.
             let s3_key = b.key.clone();
-            self.retire(&s3_key, inode)?;
+            self.release_key(&s3_key, inode)?;
         }
-        self.erase(n)?;
+        self.delete_inode_records(n)?;
         if file {
-            self.notify(Notice::Drop { inode, alloc_limit })?;
+            self.queue_primary_notice(Notice::Drop { inode, alloc_limit })?;
         }
         Ok(())
     }

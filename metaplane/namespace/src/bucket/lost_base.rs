@@ -7,9 +7,9 @@
 //! generation stays in Sealing, so there are no writes. If the file is truncated to zero or
 //! overwritten completely before that, it needs no base, and is stored as usual.
 
-use crate::bucket::key_state::Expected;
+use crate::bucket::key_state::ExpectedObject;
 use crate::state::dirtiness::Phase;
-use crate::state::inode::Loaded;
+use crate::state::inode::LoadedInode;
 use crate::state::tables::Ctx;
 use ebb_dataplane_protocol::{Backing, InodeId, Lineage};
 use ebb_metaplane_protocol::attr::Permissions;
@@ -20,7 +20,7 @@ use ebb_metaplane_protocol::{FileKind, FsResult};
 
 impl Ctx<'_> {
     /// Handles a changed base. Does nothing if the file has another base by now.
-    pub(crate) fn base_changed(&mut self, c: &BaseChange) -> FsResult<()> {
+    pub(crate) fn apply_base_change(&mut self, c: &BaseChange) -> FsResult<()> {
         // The object of a further name is a copy of the file's.
         let id = self.read().file_of(c.inode)?;
         let Some(mut n) = self.read().find_inode(id)? else { return Ok(()) };
@@ -46,28 +46,28 @@ impl Ctx<'_> {
                 // report shows that the base is lost.
                 let own = id == c.inode;
                 return if own {
-                    self.lose_base(n, &c.key, change.object.as_ref())
+                    self.mark_base_lost(n, &c.key, change.object.as_ref())
                 } else {
                     Ok(())
                 };
             }
             // The next flush takes the whole file from the nodes, as far as they have it cached.
             n.set_base_replaced(true);
-            n.alloc_limit = n.reach();
+            n.alloc_limit = n.end_offset_on_nodes();
             n.advance_to_open_generation();
             return self.save(n);
         }
         // For a further name, the file's own flush finds out whether the file needs its base.
-        if self.adopt(&change)? || id != c.inode {
+        if self.apply_outside_change(&change)? || id != c.inode {
             return Ok(());
         }
-        self.lose_base(n, &c.key, change.object.as_ref())
+        self.mark_base_lost(n, &c.key, change.object.as_ref())
     }
 
     /// Marks the base as lost: the file keeps only its dirty data.
-    fn lose_base(
+    fn mark_base_lost(
         &mut self,
-        mut n: Loaded,
+        mut n: LoadedInode,
         s3_key: &str,
         object: Option<&ForeignObject>,
     ) -> FsResult<()> {
@@ -77,7 +77,7 @@ impl Ctx<'_> {
         let id = n.id;
         if n.is_in_job() {
             // A job has no use for parts of a file.
-            return self.give_up_inode(id);
+            return self.abandon_inode(id);
         }
         // An earlier conflict may have renamed the file already.
         let aside = has_conflict_name(&n.name, id)
@@ -89,35 +89,35 @@ impl Ctx<'_> {
         }
         let owned = self.read().owner_of(s3_key)? == Some(id);
         let here = self.read().target_key(&n)?.as_deref() == Some(s3_key);
-        if owned && here && self.read().copied_link(id)?.is_some() {
+        if owned && here && self.read().link_with_current_copy(id)?.is_some() {
             // A further name's object has the same bytes: only this name is removed.
             let (parent, name) = (n.parent, n.name.clone());
-            self.disown(s3_key, id)?;
-            state.expected = Expected::Absent;
+            self.clear_key_owner(s3_key, id)?;
+            state.expected = ExpectedObject::Absent;
             self.put_key(s3_key, &state)?;
             self.delete_entry(parent, &name);
             self.touch_dir(parent, 0)?;
             self.drop_name(id, None)?;
-            return object.map_or(Ok(()), |object| self.adopt_at_key(s3_key, object));
+            return object.map_or(Ok(()), |object| self.import_foreign_object(s3_key, object));
         }
         n.base_lost = true;
         self.save(n)?;
         if owned {
-            self.disown(s3_key, id)?;
-            state.expected = Expected::Absent;
+            self.clear_key_owner(s3_key, id)?;
+            state.expected = ExpectedObject::Absent;
             self.put_key(s3_key, &state)?;
         }
         if !aside {
             self.rename_for_conflict(id)?;
         }
         match object {
-            Some(object) if owned => self.adopt_at_key(s3_key, object),
+            Some(object) if owned => self.import_foreign_object(s3_key, object),
             _ => Ok(()),
         }
     }
 
     /// Replaces the file by a directory, after its dirty ranges were stored.
-    pub(crate) fn rescued(&mut self, r: &Rescue) -> FsResult<()> {
+    pub(crate) fn replace_with_rescued_ranges(&mut self, r: &Rescue) -> FsResult<()> {
         let Some(mut n) = self.read().find_inode(r.inode)? else { return Ok(()) };
         let f = match &n.phase {
             Phase::Sealing(f) if n.base_lost && f.generation == r.generation => f.clone(),
@@ -142,13 +142,13 @@ impl Ctx<'_> {
             // Later writes to the inode would be in no file, so clients get ESTALE.
             n.layout.lineage = Lineage(n.layout.lineage.0 + 1);
         }
-        self.give_up(n, f)?;
+        self.abort_flush(n, f)?;
         if !named {
             return Ok(());
         }
         if r.ranges.is_empty() && replaced {
             // No node has its bytes any more: the file is lost (I4).
-            return self.give_up_inode(id);
+            return self.abandon_inode(id);
         }
         self.split_links(id)?;
         self.delete_entry(parent, &name);
@@ -156,13 +156,13 @@ impl Ctx<'_> {
         if r.ranges.is_empty() {
             return self.touch_dir(parent, 0);
         }
-        let dir = self.make(parent, &name, FileKind::Directory, owner, &[])?.id;
+        let dir = self.create_inode(parent, &name, FileKind::Directory, owner, &[])?.id;
         let prefix = self.read().prefix_of(dir)?;
         for range in &r.ranges {
             let name = format!("{}-{}", range.offset, range.length);
             let key = format!("{prefix}{name}");
             let found = IngestObject { key, etag: range.etag.clone(), size: range.length };
-            self.create_found(dir, name.as_bytes(), Some(&found), &attrs)?;
+            self.create_inode_from_s3(dir, name.as_bytes(), Some(&found), &attrs)?;
         }
         Ok(())
     }

@@ -7,27 +7,31 @@
 //! have been deleted since, the leader checks the bucket before it refuses the operation.
 
 use crate::Reader;
-use crate::state::tables::{Ctx, KEY, OWNER, UNMAPPABLE, corrupt, key};
+use crate::state::tables::{
+    Ctx, KEY_OWNER_TABLE, KEY_STATE_TABLE, UNMAPPABLE_KEY_TABLE, corrupt, key,
+};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::job::RESERVED;
 
 /// Maximum number of keys that one check reads; nearly each of them blocks the operation.
-const SCANNED_MAX: usize = 1_000;
+const KEYS_SCANNED_MAX: usize = 1_000;
 
 impl Reader<'_> {
     /// Refuses an operation that would leave keys behind below a directory: `Again`, with the key,
     /// until the leader has checked that key.
     pub(crate) fn check_all_mappable(&self, dir: InodeId) -> FsResult<()> {
-        if !self.any_with_prefix(&[UNMAPPABLE]) {
+        if !self.any_with_prefix(&[UNMAPPABLE_KEY_TABLE]) {
             return Ok(());
         }
-        let below = key(UNMAPPABLE, &[self.prefix_of(dir)?.as_bytes()]);
-        for (k, _) in self.scan_prefix(&below, None, SCANNED_MAX) {
+        let below = key(UNMAPPABLE_KEY_TABLE, &[self.prefix_of(dir)?.as_bytes()]);
+        for (k, _) in self.scan_prefix(&below, None, KEYS_SCANNED_MAX) {
             let s3_key = str::from_utf8(&k[1..]).map_err(|_| corrupt("key"))?;
             // A path shows the key by now, or its object is about to be deleted.
             let known = self.inode_at_key(s3_key)?.is_some()
-                || [KEY, OWNER].iter().any(|&t| self.any_with_prefix(&key(t, &[&k[1..]])));
+                || [KEY_STATE_TABLE, KEY_OWNER_TABLE]
+                    .iter()
+                    .any(|&t| self.any_with_prefix(&key(t, &[&k[1..]])));
             if !known {
                 return Err(crate::again(&format!("{}{s3_key}", crate::why::UNMAPPABLE)));
             }
@@ -40,14 +44,14 @@ impl Ctx<'_> {
     /// Notes an object or a prefix, from a listing of `dir`, that gets no name there.
     pub(crate) fn note_unmappable(&mut self, dir: InodeId, name: &[u8], s3_key: &str) {
         if !(dir == InodeId::ROOT && name == RESERVED) {
-            self.kv.put(&key(UNMAPPABLE, &[s3_key.as_bytes()]), &[]);
+            self.kv.put(&key(UNMAPPABLE_KEY_TABLE, &[s3_key.as_bytes()]), &[]);
         }
     }
 
     /// Forgets keys that are no longer in the bucket.
     pub(crate) fn forget_unmappable(&mut self, keys: &[String]) {
         for s3_key in keys {
-            self.kv.delete(&key(UNMAPPABLE, &[s3_key.as_bytes()]));
+            self.kv.delete(&key(UNMAPPABLE_KEY_TABLE, &[s3_key.as_bytes()]));
         }
     }
 }

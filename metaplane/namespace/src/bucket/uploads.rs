@@ -5,29 +5,29 @@
 //! complete or aborted, so the flushes in flight bound the table.
 
 use crate::Reader;
-use crate::state::tables::{Ctx, UPLOAD, corrupt, key};
+use crate::state::tables::{Ctx, UPLOAD_TABLE, corrupt, key};
 use ebb_dataplane_protocol::codec;
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::flush::Upload;
 
-fn place(upload: &Upload) -> Vec<u8> {
-    key(UPLOAD, &[upload.id.as_bytes(), upload.key.as_bytes()])
+fn upload_record_key(upload: &Upload) -> Vec<u8> {
+    key(UPLOAD_TABLE, &[upload.id.as_bytes(), upload.key.as_bytes()])
 }
 
 impl Reader<'_> {
     /// Uploads that have not ended; at most `limit`.
     pub fn uploads(&self, limit: usize) -> FsResult<Vec<Upload>> {
-        let records = self.scan_prefix(&[UPLOAD], None, limit);
+        let records = self.scan_prefix(&[UPLOAD_TABLE], None, limit);
         records.iter().map(|(_, v)| codec::decode(v).map_err(|_| corrupt("upload"))).collect()
     }
 }
 
 impl Ctx<'_> {
-    pub(crate) fn upload_begun(&mut self, upload: &Upload) {
-        self.kv.put(&place(upload), &codec::encode(upload));
+    pub(crate) fn record_upload_start(&mut self, upload: &Upload) {
+        self.kv.put(&upload_record_key(upload), &codec::encode(upload));
     }
 
-    pub(crate) fn upload_ended(&mut self, upload: &Upload) {
-        self.kv.delete(&place(upload));
+    pub(crate) fn record_upload_end(&mut self, upload: &Upload) {
+        self.kv.delete(&upload_record_key(upload));
     }
 }

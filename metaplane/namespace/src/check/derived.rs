@@ -1,7 +1,7 @@
 //! Checks records that follow from other records: whether any are missing or wrong.
 
 use crate::Reader;
-use crate::shards::transfer::LOADED;
+use crate::shards::transfer::OWNER_IN_OTHER_SHARD;
 use crate::state::dirtiness::Phase;
 use crate::state::inode::Inode;
 use crate::state::tables::*;
@@ -12,27 +12,27 @@ use ebb_metaplane_protocol::check::Rule;
 
 impl Reader<'_> {
     /// Records that should follow from an inode's record, but are missing.
-    pub(crate) fn missing(&self, n: &Inode) -> FsResult<Vec<(Rule, String)>> {
+    pub(crate) fn missing_derived_records(&self, n: &Inode) -> FsResult<Vec<(Rule, String)>> {
         let mut missing = Vec::new();
-        if let Some((since, stage)) = n.queued() {
-            let place = key(DIRTY, &[&be_time(since), &be(n.id.0)]);
+        if let Some((since, stage)) = n.dirty_queue_position() {
+            let place = key(DIRTY_QUEUE_TABLE, &[&be_time(since), &be(n.id.0)]);
             if self.0.get(&place).as_deref() != Some(&[stage]) {
                 missing.push((Rule::Queue, "not at its place in the dirty queue".to_owned()));
             }
         }
-        for pg in self.groups_of_held(n)? {
-            if !self.is_held(pg, n.id, u64::MAX)? {
+        for pg in self.groups_with_dirty_data(n)? {
+            if !self.had_dirty_data_at(pg, n.id, u64::MAX)? {
                 missing.push((Rule::Held, format!("group {pg} has it, but doesn't list it")));
             }
         }
         if let Some(b) = n.layout.backing.as_ref()
-            && self.should_own(n)?
+            && self.must_own_its_object(n)?
             && self.owner_of(&b.key)? != Some(n.id)
         {
             missing.push((Rule::Owner, format!("it does not own its object at '{}'", b.key)));
         }
         if let Some(file) = n.link_of()
-            && self.0.get(&key(LINK, &[&be(file.0), &be(n.id.0)])).is_none()
+            && self.0.get(&key(HARD_LINK_TABLE, &[&be(file.0), &be(n.id.0)])).is_none()
         {
             missing.push((Rule::Links, format!("file {file} doesn't list this name")));
         }
@@ -50,23 +50,27 @@ impl Reader<'_> {
 
     /// Whether an inode certainly owns the object of its backing. If it isn't clean and was
     /// renamed, its next store may find that another program replaced the object.
-    pub(crate) fn should_own(&self, n: &Inode) -> FsResult<bool> {
+    pub(crate) fn must_own_its_object(&self, n: &Inode) -> FsResult<bool> {
         let Some(b) = n.layout.backing.as_ref().filter(|_| !n.base_lost) else { return Ok(false) };
         Ok(n.phase == Phase::Clean || self.target_key(n)?.as_ref() == Some(&b.key))
     }
 
     /// Why a derived record is wrong; `None`: it is right.
-    pub(crate) fn stale(&self, k: &[u8], v: &[u8]) -> FsResult<Option<(Rule, String)>> {
+    pub(crate) fn derived_record_defect(
+        &self,
+        k: &[u8],
+        v: &[u8],
+    ) -> FsResult<Option<(Rule, String)>> {
         let wrong = |rule, what: String| Ok(Some((rule, what)));
         match k[0] {
-            LINK => {
+            HARD_LINK_TABLE => {
                 let (file, id) = (InodeId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
                 let of = self.find_inode(id)?.and_then(|n| n.link_of());
                 if of != Some(file) {
                     return wrong(Rule::Links, format!("inode {id} is no other name of {file}"));
                 }
             }
-            JOIN => {
+            LINK_TAG_TABLE => {
                 let id = InodeId(u64_at(v, 0)?);
                 u64_at(v, 8)?;
                 let says = self.find_inode(id)?.filter(|n| n.is_file()).map(|n| n.target.clone());
@@ -75,36 +79,38 @@ impl Reader<'_> {
                     return wrong(Rule::Links, what);
                 }
             }
-            DIRTY => {
+            DIRTY_QUEUE_TABLE => {
                 let (since, id) = (time_at(k, 1)?, InodeId(u64_at(k, 9)?));
-                let queued = self.find_inode(id)?.and_then(|n| n.queued());
+                let queued = self.find_inode(id)?.and_then(|n| n.dirty_queue_position());
                 let says = v.first().map(|&stage| (since, stage));
                 if queued.is_none() || queued != says {
                     return wrong(Rule::Queue, format!("inode {id} is queued at a wrong place"));
                 }
             }
-            HELD => {
+            PG_DIRTY_INODE_TABLE => {
                 let id = InodeId(u64_at(k, 3)?);
                 let pg = PgId(u16_at(k, 1)?);
                 let n = self.find_inode(id)?;
-                let held = n.map(|n| self.groups_of_held(&n)).transpose()?;
+                let held = n.map(|n| self.groups_with_dirty_data(&n)).transpose()?;
                 if !held.is_some_and(|groups| groups.contains(&pg)) {
                     return wrong(Rule::Held, format!("group {pg} does not hold inode {id}"));
                 }
             }
-            OWNER => {
+            KEY_OWNER_TABLE => {
                 let id = InodeId(u64_at(v, 0)?);
                 let n = self.find_inode(id)?;
                 let backing = n.as_ref().and_then(|n| n.layout.backing.as_ref());
                 // An inode that moved to another metadata shard owns its object until it is stored
                 // there.
-                let went = n.is_none() && (id == LOADED || self.gone_to(id).is_some());
+                let went = n.is_none()
+                    && (id == OWNER_IN_OTHER_SHARD || self.shard_inode_moved_to(id).is_some());
                 if !went && backing.is_none_or(|b| b.key.as_bytes() != &k[1..]) {
-                    let what = format!("inode {id} has no object at {}", super::shown(&k[1..]));
+                    let what =
+                        format!("inode {id} has no object at {}", super::quoted_name(&k[1..]));
                     return wrong(Rule::Owner, what);
                 }
             }
-            CLIENT => {
+            CLIENT_SESSION_TABLE => {
                 let id = SessionId(u64_at(v, 0)?);
                 let client = self.session(id)?.map(|s| s.client.to_be_bytes());
                 if client.as_ref().map(<[u8; 16]>::as_slice) != Some(&k[1..]) {
@@ -114,7 +120,7 @@ impl Reader<'_> {
                     );
                 }
             }
-            REPLY => {
+            REPLY_TABLE => {
                 let (id, sequence) = (SessionId(u64_at(k, 1)?), Sequence(u64_at(k, 9)?));
                 let live = self.session(id)?.is_some_and(|s| s.answered_below <= sequence);
                 if !live {
@@ -125,7 +131,7 @@ impl Reader<'_> {
                 }
                 self.remembered(id, sequence)?;
             }
-            SESSION_HANDLE => {
+            SESSION_HANDLE_TABLE => {
                 let (session, inode) = (SessionId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
                 let id = HandleId(u64_at(k, 17)?);
                 let h = self.handle(session, id)?;
@@ -136,34 +142,34 @@ impl Reader<'_> {
                     );
                 }
             }
-            OPEN => {
+            INODE_HANDLE_TABLE => {
                 let (inode, id) = (InodeId(u64_at(k, 1)?), HandleId(u64_at(k, 9)?));
                 let h = self.handle(SessionId(u64_at(v, 0)?), id)?;
                 if h.is_none_or(|h| h.inode != inode) {
                     return wrong(Rule::Handle, format!("inode {inode} has no such handle {id}"));
                 }
             }
-            OPEN_LEASE_SESSION => {
+            OPEN_LEASE_SESSION_TABLE => {
                 let session = SessionId(u64_at(k, 1)?);
                 if self.session(session)?.is_none() {
                     let what = format!("open leases of session {session}, which doesn't exist");
                     return wrong(Rule::Session, what);
                 }
             }
-            LINGERING => {
+            UNLINKED_LEASED_TABLE => {
                 let inode = InodeId(u64_at(k, 1)?);
                 if self.find_inode(inode)?.is_none_or(|n| !n.is_file() || n.nlink > 0) {
                     let what = format!("inode {inode} is kept for open leases, but has a name");
                     return wrong(Rule::Handle, what);
                 }
             }
-            JOB => {
+            JOB_TABLE => {
                 let job: Job = codec::decode(v).map_err(|_| corrupt("job"))?;
                 if self.find_inode(job.dir)?.is_none() {
                     return wrong(Rule::Job, format!("a job whose directory {} is gone", job.dir));
                 }
             }
-            SESSION_LOCK => {
+            SESSION_LOCK_TABLE => {
                 let (session, inode) = (SessionId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
                 let held = self.locks(inode)?.iter().any(|h| h.session == session);
                 if !held || !self.session_has_open(session, inode) {
@@ -171,7 +177,7 @@ impl Reader<'_> {
                     return wrong(Rule::Handle, what);
                 }
             }
-            LOCK => {
+            LOCK_TABLE => {
                 let inode = InodeId(u64_at(k, 1)?);
                 for h in self.locks(inode)? {
                     if !self.has_locks(h.session, inode) {
@@ -180,7 +186,7 @@ impl Reader<'_> {
                     }
                 }
             }
-            XATTR => {
+            XATTR_TABLE => {
                 let id = InodeId(u64_at(k, 1)?);
                 let says = self.find_inode(id)?.is_some_and(|n| n.has_xattrs());
                 if !says || self.xattr_record(id).is_err() {
@@ -188,7 +194,7 @@ impl Reader<'_> {
                     return wrong(Rule::Xattrs, what);
                 }
             }
-            INLINE_DATA => {
+            INLINE_DATA_TABLE => {
                 let id = InodeId(u64_at(k, 1)?);
                 if !self.find_inode(id)?.is_some_and(|n| n.has_inline_data()) {
                     return wrong(
@@ -197,7 +203,7 @@ impl Reader<'_> {
                     );
                 }
             }
-            ATTEMPT => {
+            NONCE_TABLE => {
                 let nonce = k.get(1..).and_then(|n| n.try_into().ok()).map(u128::from_be_bytes);
                 let s3_key = std::str::from_utf8(v).map_err(|_| corrupt("attempt"))?;
                 let attempt = self.key_state(s3_key)?.and_then(|s| s.attempt);
@@ -208,14 +214,14 @@ impl Reader<'_> {
                     );
                 }
             }
-            TOMBSTONE_AGE => {
+            TOMBSTONE_AGE_TABLE => {
                 let s3_key = std::str::from_utf8(&k[9..]).map_err(|_| corrupt("tombstone"))?;
                 time_at(v, 0)?;
                 if self.tombstone(s3_key)? != Some(u64_at(k, 1)?) {
                     return wrong(Rule::Tombstone, format!("an old delete of '{s3_key}'"));
                 }
             }
-            WINDOW => {
+            DEDUP_WINDOW_TABLE => {
                 let (pg, session) = (PgId(u16_at(k, 1)?), SessionId(u64_at(k, 3)?));
                 if usize::from(pg.0) >= self.map()?.pgs.len() {
                     let what =
@@ -223,7 +229,7 @@ impl Reader<'_> {
                     return wrong(Rule::Map, what);
                 }
             }
-            NODE_BOOT => {
+            NODE_BOOT_TABLE => {
                 let node = NodeId(u64_at(k, 1)? as u32);
                 self.node_boot(node)?;
                 if self.map()?.node(node).is_none() {

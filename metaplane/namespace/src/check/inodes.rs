@@ -1,6 +1,6 @@
 //! Checks inodes, names and directories.
 
-use super::{Check, Found, finding, shown};
+use super::{Check, FindingSink, finding, quoted_name};
 use crate::Reader;
 use crate::limits::KEY_BYTES_MAX;
 use crate::state::counters::Counter;
@@ -14,7 +14,7 @@ use ebb_metaplane_protocol::shards::of_inode;
 
 /// The values of a directory that follow from its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Below {
+pub(crate) struct SubtreeSummary {
     /// Number of subdirectories.
     pub(crate) directories: u32,
     /// Incompletely listed directories of its subtree, without itself.
@@ -25,7 +25,7 @@ pub(crate) struct Below {
 
 /// Position of an inode in the tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum TreePosition {
     /// Below the root, under its name.
     Named,
     /// Its directory has no such entry.
@@ -36,11 +36,11 @@ pub(crate) enum Place {
 
 impl Reader<'_> {
     /// Computes the values that follow from a directory's entries.
-    pub(crate) fn below(&self, dir: InodeId) -> FsResult<Below> {
-        let mut sum = Below::default();
+    pub(crate) fn summarize_subtree(&self, dir: InodeId) -> FsResult<SubtreeSummary> {
+        let mut sum = SubtreeSummary::default();
         let mut from = Vec::new();
         loop {
-            let page = self.entries_held(dir, &from, super::PAGE)?;
+            let page = self.entries_held(dir, &from, super::RECORDS_PER_STEP)?;
             let Some((last, _)) = page.last() else { return Ok(sum) };
             from.clone_from(last);
             for (name, id) in page {
@@ -56,33 +56,33 @@ impl Reader<'_> {
         }
     }
 
-    pub(crate) fn place(&self, n: &Inode) -> FsResult<Place> {
+    pub(crate) fn tree_position(&self, n: &Inode) -> FsResult<TreePosition> {
         if n.id == InodeId::ROOT {
-            return Ok(Place::Named);
+            return Ok(TreePosition::Named);
         }
         let dir = self.find_inode(n.parent)?;
         let is_dir = dir.as_ref().is_some_and(|d| d.is_dir() && d.nlink > 0);
         if !is_dir || self.holder(n.parent, &n.name)? != Some(n.id) {
-            return Ok(Place::Lost);
+            return Ok(TreePosition::Lost);
         }
         if !n.is_dir() {
-            return Ok(Place::Named);
+            return Ok(TreePosition::Named);
         }
         let mut at = n.parent;
         for _ in 0..KEY_BYTES_MAX {
             if at == InodeId::ROOT {
-                return Ok(Place::Named);
+                return Ok(TreePosition::Named);
             }
             match self.find_inode(at)? {
                 Some(dir) => at = dir.parent,
                 None => break,
             }
         }
-        Ok(Place::Unreachable)
+        Ok(TreePosition::Unreachable)
     }
 
     /// Whether an inode without a name may stay: it is open, or may be.
-    pub(crate) fn may_stay_unnamed(&self, n: &Inode) -> bool {
+    pub(crate) fn is_still_referenced(&self, n: &Inode) -> bool {
         n.nlink > 0 || self.is_open(n.id) || self.is_lingering(n.id)
     }
 
@@ -97,7 +97,7 @@ impl Reader<'_> {
             return Ok(n.meta_version == n.stored_meta);
         }
         match (&n.layout.backing, self.target_key(n)?) {
-            (Some(b), Some(key)) => Ok(n.is_settled_at(if moving { &b.key } else { &key })),
+            (Some(b), Some(key)) => Ok(n.matches_object_at(if moving { &b.key } else { &key })),
             _ => Ok(false),
         }
     }
@@ -117,7 +117,7 @@ fn may_have_links(n: &Inode) -> bool {
 
 impl Reader<'_> {
     /// The number of a file's names.
-    pub(crate) fn names_of(&self, n: &Inode) -> FsResult<u32> {
+    pub(crate) fn count_file_names(&self, n: &Inode) -> FsResult<u32> {
         let mut names = 1;
         for id in self.links(n.id)? {
             names += u32::from(self.find_inode(id)?.is_some_and(|l| l.link_of() == Some(n.id)));
@@ -127,9 +127,14 @@ impl Reader<'_> {
 }
 
 impl Check {
-    pub(super) fn inode(&mut self, r: Reader<'_>, k: &[u8], found: Found<'_>) -> FsResult<()> {
+    pub(super) fn inode(
+        &mut self,
+        r: Reader<'_>,
+        k: &[u8],
+        found: FindingSink<'_>,
+    ) -> FsResult<()> {
         let id = InodeId(u64_at(k, 1)?);
-        self.counted(k);
+        self.count_record(k);
         self.checked.inodes += 1;
         let n = r.find_inode(id)?.ok_or_else(|| corrupt("inode"))?;
         if n.id != id {
@@ -142,35 +147,35 @@ impl Check {
             && id
                 == InodeId::new(id.origin(), incarnation, id.0 & ((1 << InodeId::COUNTER_BITS) - 1))
         {
-            self.given(Counter::NextInode, id.0 & ((1 << InodeId::COUNTER_BITS) - 1));
+            self.record_used_id(Counter::NextInode, id.0 & ((1 << InodeId::COUNTER_BITS) - 1));
         }
         self.checked.bytes += if n.is_file() { n.size } else { 0 };
-        let dirty = n.queued().is_some();
+        let dirty = n.dirty_queue_position().is_some();
         self.checked.dirty += u64::from(dirty);
         self.count(Counter::DirtyInodes, i64::from(dirty));
         self.count(Counter::UsedBytes, if n.is_file() { n.size as i64 } else { 0 });
         self.count(Counter::LostFiles, i64::from(n.lost));
         n.inline_charge().counts().into_iter().for_each(|(counter, by)| self.count(counter, by));
-        self.stamp(r, &n, found)?;
-        let name = shown(&n.name);
+        self.check_volume_id(r, &n, found)?;
+        let name = quoted_name(&n.name);
         let derive = Repair::Derive(id);
 
         if n.is_dir() != n.dir.is_some() {
             return Err(corrupt(&format!("inode {id}: its kind and its content differ")));
         }
         if n.nlink > 0 {
-            match r.place(&n)? {
-                Place::Named => {}
-                Place::Lost => {
+            match r.tree_position(&n)? {
+                TreePosition::Named => {}
+                TreePosition::Lost => {
                     let what = format!("inode {id} has no entry {name} in directory {}", n.parent);
                     found(finding(Rule::Orphan, what, Repair::Orphan(id)));
                 }
-                Place::Unreachable => {
+                TreePosition::Unreachable => {
                     let what = format!("directory {id} {name} is not below the root");
                     found(finding(Rule::Loop, what, Repair::Orphan(id)));
                 }
             }
-        } else if !r.may_stay_unnamed(&n) {
+        } else if !r.is_still_referenced(&n) {
             let what = format!("inode {id} has no name and is not open");
             found(finding(Rule::Unnamed, what, Repair::Orphan(id)));
         }
@@ -181,14 +186,14 @@ impl Check {
             found(finding(Rule::Links, what, Repair::Orphan(id)));
         }
         if may_have_links(&n) {
-            let links = r.names_of(&n)?;
+            let links = r.count_file_names(&n)?;
             if n.nlink != links {
                 let what = format!("file {id} {name} has {} links and not {links}", n.nlink);
                 found(finding(Rule::Links, what, derive.clone()));
             }
         }
         if let Some(d) = &n.dir {
-            let below = r.below(id)?;
+            let below = r.summarize_subtree(id)?;
             let links = 2 + below.directories;
             if n.nlink != links && n.nlink > 0 {
                 let what = format!("directory {id} {name} has {} links and not {links}", n.nlink);
@@ -208,7 +213,7 @@ impl Check {
                 found(finding(Rule::Depth, what, derive.clone()));
             }
         }
-        for (rule, what) in r.missing(&n)? {
+        for (rule, what) in r.missing_derived_records(&n)? {
             found(finding(rule, format!("inode {id} {name}: {what}"), derive.clone()));
         }
         if n.generation < n.layout.clean_generation {
@@ -218,7 +223,7 @@ impl Check {
             );
             found(finding(Rule::Clean, what, None));
         }
-        if !r.is_validly_clean(&n, self.moves)? {
+        if !r.is_validly_clean(&n, self.has_dir_renames)? {
             let what = format!("inode {id} {name} is clean, but S3 doesn't have it under its path");
             found(finding(Rule::Clean, what, Repair::Dirty(id)));
         }
@@ -239,13 +244,13 @@ impl Check {
         r: Reader<'_>,
         k: &[u8],
         v: &[u8],
-        found: Found<'_>,
+        found: FindingSink<'_>,
     ) -> FsResult<()> {
         self.checked.names += 1;
-        let (dir, id) = (InodeId(u64_at(k, 1)?), crate::tree::link::holder_in(v)?);
+        let (dir, id) = (InodeId(u64_at(k, 1)?), crate::tree::link::name_owner_in_entry(v)?);
         let name = &k[9..];
-        if let Some(why) = r.wrong_name(dir, name, id)? {
-            let what = format!("directory {dir} has {} for inode {id}: {why}", shown(name));
+        if let Some(why) = r.dir_entry_defect(dir, name, id)? {
+            let what = format!("directory {dir} has {} for inode {id}: {why}", quoted_name(name));
             found(finding(Rule::Name, what, Repair::Name(dir, name.to_vec())));
         }
         Ok(())
@@ -254,7 +259,7 @@ impl Check {
 
 impl Reader<'_> {
     /// The defect of an entry, if it has one.
-    pub(crate) fn wrong_name(
+    pub(crate) fn dir_entry_defect(
         &self,
         dir: InodeId,
         name: &[u8],

@@ -19,7 +19,7 @@ pub(crate) mod repair;
 mod volumes;
 
 use crate::Reader;
-use crate::state::counters::{COUNTED, Counter};
+use crate::state::counters::{Counter, RECORD_COUNTERS};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, VolumeId};
 use ebb_metaplane_protocol::FsResult;
@@ -27,60 +27,60 @@ use ebb_metaplane_protocol::check::{Checked, Finding, Repair, Rule};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Records read in one step.
-const PAGE: usize = 1_000;
+const RECORDS_PER_STEP: usize = 1_000;
 /// Maximum number of inodes with a truncate notice that a check remembers. With more, the rule
 /// about pending truncates isn't checked.
 const TRUNCATES_REMEMBERED_MAX: usize = 1 << 20;
 
 /// Tables, in the order of the check.
 const TABLES: [u8; 47] = [
-    NOTICE,
-    MAP,
-    INODE,
-    ENTRY,
-    LINK,
-    JOIN,
-    DIRTY,
-    SESSION,
-    CLIENT,
-    ENDED,
-    ENDED_SLOT,
-    REPLY,
-    HANDLE,
-    SESSION_HANDLE,
-    OPEN,
-    OPEN_LEASE_SESSION,
-    LINGERING,
-    SESSION_LOCK,
-    LOCK,
-    XATTR,
-    INLINE_DATA,
-    OWNER,
-    KEY,
-    ATTEMPT,
-    UPLOAD,
-    TOMBSTONE,
-    TOMBSTONE_AGE,
-    UNMAPPABLE,
-    MOVE,
-    NODE_BOOT,
-    HELD,
-    ABANDONED,
-    WINDOW,
+    NOTICE_TABLE,
+    MAP_TABLE,
+    INODE_TABLE,
+    DIR_ENTRY_TABLE,
+    HARD_LINK_TABLE,
+    LINK_TAG_TABLE,
+    DIRTY_QUEUE_TABLE,
+    SESSION_TABLE,
+    CLIENT_SESSION_TABLE,
+    ENDED_SESSION_TABLE,
+    ENDED_SESSION_RING_TABLE,
+    REPLY_TABLE,
+    HANDLE_TABLE,
+    SESSION_HANDLE_TABLE,
+    INODE_HANDLE_TABLE,
+    OPEN_LEASE_SESSION_TABLE,
+    UNLINKED_LEASED_TABLE,
+    SESSION_LOCK_TABLE,
+    LOCK_TABLE,
+    XATTR_TABLE,
+    INLINE_DATA_TABLE,
+    KEY_OWNER_TABLE,
+    KEY_STATE_TABLE,
+    NONCE_TABLE,
+    UPLOAD_TABLE,
+    TOMBSTONE_TABLE,
+    TOMBSTONE_AGE_TABLE,
+    UNMAPPABLE_KEY_TABLE,
+    DIR_RENAME_TABLE,
+    NODE_BOOT_TABLE,
+    PG_DIRTY_INODE_TABLE,
+    ABANDONED_STORE_TABLE,
+    DEDUP_WINDOW_TABLE,
     USER_TABLE,
-    VOLUME_PATH,
-    ACCOUNT,
-    LINE,
-    JOB,
-    PREPARED,
-    COMMITTED,
-    GONE,
-    GONE_HANDLE,
-    PROVENANCE,
-    OUTBOX,
-    TAKEN,
-    FOUNDED,
-    META,
+    VOLUME_PATH_TABLE,
+    ACCOUNT_TABLE,
+    BILL_LINE_TABLE,
+    JOB_TABLE,
+    PREPARED_TX_TABLE,
+    COMMITTED_TX_TABLE,
+    MOVED_INODE_TABLE,
+    MOVED_HANDLE_TABLE,
+    PROVENANCE_TABLE,
+    OUTBOX_TABLE,
+    LAST_RECEIVED_TABLE,
+    SHARD_GROUP_TABLE,
+    COUNTER_TABLE,
 ];
 
 /// A running check: call [`Check::step`] until it returns `false`.
@@ -90,25 +90,25 @@ pub struct Check {
     after: Option<Vec<u8>>,
     checked: Checked,
     /// The right values of the counters.
-    counts: BTreeMap<u8, i64>,
+    expected_counts: BTreeMap<u8, i64>,
     /// The highest number in use for each counter of new numbers.
-    numbers: BTreeMap<u8, u64>,
+    highest_used_ids: BTreeMap<u8, u64>,
     /// Inodes that have a notice of a pending truncate; `None`: too many to remember.
     truncate_notices: Option<BTreeSet<InodeId>>,
-    moves: bool,
+    has_dir_renames: bool,
     /// The right sums of each volume.
     used: BTreeMap<VolumeId, crate::state::inode_parts::Usage>,
 }
 
 /// Receives the findings.
-type Found<'f> = &'f mut dyn FnMut(Finding);
+type FindingSink<'f> = &'f mut dyn FnMut(Finding);
 
 fn finding(rule: Rule, what: impl Into<String>, repair: impl Into<Option<Repair>>) -> Finding {
     Finding { rule, what: what.into(), repair: repair.into() }
 }
 
 /// A name as text.
-fn shown(name: &[u8]) -> String {
+fn quoted_name(name: &[u8]) -> String {
     format!("'{}'", name.escape_ascii())
 }
 
@@ -124,11 +124,11 @@ impl Check {
     }
 
     /// Checks up to a thousand more records, of the same state. `false`: the check has ended.
-    pub fn step(&mut self, r: Reader<'_>, found: Found<'_>) -> FsResult<bool> {
+    pub fn step(&mut self, r: Reader<'_>, found: FindingSink<'_>) -> FsResult<bool> {
         let Some(&table) = TABLES.get(self.table) else { return Ok(false) };
         if self.table == 0 && self.after.is_none() {
-            self.moves = r.pending_moves()? > 0;
-            self.unknown_tables(r, found);
+            self.has_dir_renames = r.pending_moves()? > 0;
+            self.report_unknown_tables(r, found);
             if let Err(e) = self.map(r, found) {
                 found(finding(Rule::Readable, e.to_string(), None));
             }
@@ -137,11 +137,12 @@ impl Check {
             }
         }
         let from = self.after.take().map(|k| after(&k));
-        let page = r.scan_prefix(&[table], from.as_deref(), PAGE);
+        let page = r.scan_prefix(&[table], from.as_deref(), RECORDS_PER_STEP);
         for (k, v) in &page {
             self.checked.records += 1;
-            if let Err(e) = self.record(r, k, v, found) {
-                let what = format!("table {}, key {}: {e}", char::from(table), shown(&k[1..]));
+            if let Err(e) = self.check_record(r, k, v, found) {
+                let what =
+                    format!("table {}, key {}: {e}", char::from(table), quoted_name(&k[1..]));
                 found(finding(Rule::Readable, what, None));
             }
         }
@@ -150,7 +151,7 @@ impl Check {
             None => {
                 self.table += 1;
                 if self.table == TABLES.len() {
-                    self.numbers_and_counts(r, found)?;
+                    self.check_counters(r, found)?;
                     return Ok(false);
                 }
             }
@@ -159,13 +160,13 @@ impl Check {
     }
 
     /// Finds records outside of the known tables.
-    fn unknown_tables(&self, r: Reader<'_>, found: Found<'_>) {
+    fn report_unknown_tables(&self, r: Reader<'_>, found: FindingSink<'_>) {
         let mut from = Vec::new();
         loop {
             let Some((k, _)) = r.0.scan(&from, &[0xff; 9], 1, false).pop() else { return };
             let table = k.first().copied().unwrap_or_default();
             if k.is_empty() || !TABLES.contains(&table) {
-                let what = format!("a record of no table: {}", shown(&k));
+                let what = format!("a record of no table: {}", quoted_name(&k));
                 found(finding(Rule::Readable, what, None));
             }
             if table == 0xff {
@@ -175,57 +176,80 @@ impl Check {
         }
     }
 
-    fn record(&mut self, r: Reader<'_>, k: &[u8], v: &[u8], found: Found<'_>) -> FsResult<()> {
+    fn check_record(
+        &mut self,
+        r: Reader<'_>,
+        k: &[u8],
+        v: &[u8],
+        found: FindingSink<'_>,
+    ) -> FsResult<()> {
         match k[0] {
-            INODE => self.inode(r, k, found),
-            ENTRY => self.entry(r, k, v, found),
-            LINK | JOIN | DIRTY | HELD | OWNER | CLIENT | REPLY | SESSION_HANDLE | OPEN
-            | ATTEMPT | WINDOW | TOMBSTONE_AGE | NODE_BOOT | SESSION_LOCK | LOCK | XATTR
-            | INLINE_DATA | OPEN_LEASE_SESSION | LINGERING | JOB => {
-                if k[0] == JOB {
-                    self.given(Counter::NextJob, u64_at(k, 1)?);
+            INODE_TABLE => self.inode(r, k, found),
+            DIR_ENTRY_TABLE => self.entry(r, k, v, found),
+            HARD_LINK_TABLE
+            | LINK_TAG_TABLE
+            | DIRTY_QUEUE_TABLE
+            | PG_DIRTY_INODE_TABLE
+            | KEY_OWNER_TABLE
+            | CLIENT_SESSION_TABLE
+            | REPLY_TABLE
+            | SESSION_HANDLE_TABLE
+            | INODE_HANDLE_TABLE
+            | NONCE_TABLE
+            | DEDUP_WINDOW_TABLE
+            | TOMBSTONE_AGE_TABLE
+            | NODE_BOOT_TABLE
+            | SESSION_LOCK_TABLE
+            | LOCK_TABLE
+            | XATTR_TABLE
+            | INLINE_DATA_TABLE
+            | OPEN_LEASE_SESSION_TABLE
+            | UNLINKED_LEASED_TABLE
+            | JOB_TABLE => {
+                if k[0] == JOB_TABLE {
+                    self.record_used_id(Counter::NextJob, u64_at(k, 1)?);
                 }
-                if let Some((rule, what)) = r.stale(k, v)? {
+                if let Some((rule, what)) = r.derived_record_defect(k, v)? {
                     found(finding(rule, what, Repair::Record(k.to_vec())));
                 }
                 Ok(())
             }
-            ACCOUNT => self.account(r, k, found),
-            SESSION => self.session(r, k, v, found),
-            HANDLE => self.handle(r, k, v, found),
-            KEY => self.key(r, k, found),
-            TOMBSTONE => self.tombstone(r, k, v, found),
-            NOTICE => self.notice(k, v),
-            MOVE => self.walk(k, v),
+            ACCOUNT_TABLE => self.account(r, k, found),
+            SESSION_TABLE => self.session(r, k, v, found),
+            HANDLE_TABLE => self.handle(r, k, v, found),
+            KEY_STATE_TABLE => self.key(r, k, found),
+            TOMBSTONE_TABLE => self.tombstone(r, k, v, found),
+            NOTICE_TABLE => self.check_notice(k, v),
+            DIR_RENAME_TABLE => self.check_dir_rename(k, v),
             _ => Ok(()),
         }
     }
 
     /// Counts a record, if there is a counter for its table.
-    fn counted(&mut self, k: &[u8]) {
+    fn count_record(&mut self, k: &[u8]) {
         let counter = match k[0] {
-            INODE => Counter::Inodes,
-            SESSION => Counter::Sessions,
-            NOTICE => Counter::Notices,
-            MOVE => Counter::Moves,
-            TOMBSTONE => Counter::Tombstones,
+            INODE_TABLE => Counter::Inodes,
+            SESSION_TABLE => Counter::Sessions,
+            NOTICE_TABLE => Counter::Notices,
+            DIR_RENAME_TABLE => Counter::Moves,
+            TOMBSTONE_TABLE => Counter::Tombstones,
             _ => return,
         };
         self.count(counter, 1);
     }
 
     fn count(&mut self, counter: Counter, by: i64) {
-        *self.counts.entry(counter as u8).or_default() += by;
+        *self.expected_counts.entry(counter as u8).or_default() += by;
     }
 
     /// Notes a number that is in use.
-    fn given(&mut self, counter: Counter, number: u64) {
-        let highest = self.numbers.entry(counter as u8).or_default();
+    fn record_used_id(&mut self, counter: Counter, number: u64) {
+        let highest = self.highest_used_ids.entry(counter as u8).or_default();
         *highest = number.max(*highest);
     }
 
-    fn numbers_and_counts(&self, r: Reader<'_>, found: Found<'_>) -> FsResult<()> {
-        for (&number, &highest) in &self.numbers {
+    fn check_counters(&self, r: Reader<'_>, found: FindingSink<'_>) -> FsResult<()> {
+        for (&number, &highest) in &self.highest_used_ids {
             let Some(counter) = Counter::of(number) else { continue };
             let is = r.counter(counter)?;
             if is < highest {
@@ -234,9 +258,9 @@ impl Check {
             }
         }
         let repairs = r.counter(Counter::Repairs)?;
-        for counter in COUNTED {
+        for counter in RECORD_COUNTERS {
             let is = r.counter(counter)?;
-            let right = self.counts.get(&(counter as u8)).copied().unwrap_or_default();
+            let right = self.expected_counts.get(&(counter as u8)).copied().unwrap_or_default();
             let by = right.wrapping_sub_unsigned(is);
             if by != 0 {
                 let what = format!("{counter:?} is {is}, but should be {right}");

@@ -1,8 +1,8 @@
 //! Checks sessions, handles, keys, notices and the map, and their references to other records.
 
-use super::{Check, Found, finding};
+use super::{Check, FindingSink, finding};
 use crate::Reader;
-use crate::bucket::key_state::{Expected, KeyState};
+use crate::bucket::key_state::{ExpectedObject, KeyState};
 use crate::flush::walks::Move;
 use crate::state::client_records::Session;
 use crate::state::counters::Counter;
@@ -17,7 +17,7 @@ impl Reader<'_> {
     fn number_of(&self, prefix: &[u8]) -> u64 {
         let (mut count, mut from) = (0, prefix.to_vec());
         loop {
-            let page = self.scan_prefix(prefix, Some(&from), super::PAGE);
+            let page = self.scan_prefix(prefix, Some(&from), super::RECORDS_PER_STEP);
             let Some((last, _)) = page.last() else { return count };
             from = after(last);
             count += page.len() as u64;
@@ -26,8 +26,8 @@ impl Reader<'_> {
 
     /// The right counts of a session: replies and handles.
     pub(crate) fn session_counts(&self, id: SessionId) -> (u64, u32) {
-        let replies = self.number_of(&key(REPLY, &[&be(id.0)]));
-        (replies, self.number_of(&key(SESSION_HANDLE, &[&be(id.0)])) as u32)
+        let replies = self.number_of(&key(REPLY_TABLE, &[&be(id.0)]));
+        (replies, self.number_of(&key(SESSION_HANDLE_TABLE, &[&be(id.0)])) as u32)
     }
 
     /// Whether an object of ours is at a key, and nothing will ever delete it. `moving`: some keys
@@ -36,7 +36,7 @@ impl Reader<'_> {
         let idle = k.attempt.is_none() && !k.delete && k.dangling.is_empty();
         Ok(idle
             && !moving
-            && matches!(k.expected, Expected::Etag(_))
+            && matches!(k.expected, ExpectedObject::Etag(_))
             && self.owner_of(s3_key)?.is_none()
             && !self.is_key_wanted(s3_key)?)
     }
@@ -48,16 +48,16 @@ impl Check {
         r: Reader<'_>,
         k: &[u8],
         v: &[u8],
-        found: Found<'_>,
+        found: FindingSink<'_>,
     ) -> FsResult<()> {
-        self.counted(k);
+        self.count_record(k);
         let id = SessionId(u64_at(k, 1)?);
         if r.shard()?.is_first() {
-            self.given(Counter::NextSession, id.number());
+            self.record_used_id(Counter::NextSession, id.number());
         }
         let s: Session = codec::decode(v).map_err(|_| corrupt("session"))?;
         let (replies, handles) = r.session_counts(id);
-        let known = r.0.get(&key(CLIENT, &[&s.client.to_be_bytes()]));
+        let known = r.0.get(&key(CLIENT_SESSION_TABLE, &[&s.client.to_be_bytes()]));
         if (s.replies, s.handles) != (replies, handles) || known.as_deref() != Some(&be(id.0)) {
             let what = format!(
                 "session {id}: {} replies and {} handles, but there are {replies} and {handles}",
@@ -73,17 +73,17 @@ impl Check {
         r: Reader<'_>,
         k: &[u8],
         v: &[u8],
-        found: Found<'_>,
+        found: FindingSink<'_>,
     ) -> FsResult<()> {
         let id = HandleId(u64_at(k, 1)?);
         let shard = r.shard()?;
         if of_handle(id, shard.count) == shard.own {
-            self.given(Counter::NextHandle, id.0);
+            self.record_used_id(Counter::NextHandle, id.0);
         }
         let h: crate::state::client_records::Handle =
             codec::decode(v).map_err(|_| corrupt("handle"))?;
-        let of_session = key(SESSION_HANDLE, &[&be(h.session.0), &be(h.inode.0), &be(id.0)]);
-        let open = key(OPEN, &[&be(h.inode.0), &be(id.0)]);
+        let of_session = key(SESSION_HANDLE_TABLE, &[&be(h.session.0), &be(h.inode.0), &be(id.0)]);
+        let open = key(INODE_HANDLE_TABLE, &[&be(h.inode.0), &be(id.0)]);
         let told = r.0.get(&of_session).as_deref() == Some(&[u8::from(h.write)])
             && r.0.get(&open).as_deref() == Some(&be(h.session.0));
         if !told || !r.session_exists(h.session)? || r.find_inode(h.inode)?.is_none() {
@@ -93,18 +93,18 @@ impl Check {
         Ok(())
     }
 
-    pub(super) fn key(&mut self, r: Reader<'_>, k: &[u8], found: Found<'_>) -> FsResult<()> {
+    pub(super) fn key(&mut self, r: Reader<'_>, k: &[u8], found: FindingSink<'_>) -> FsResult<()> {
         let s3_key = std::str::from_utf8(&k[1..]).map_err(|_| corrupt("key"))?;
         let Some(state) = r.key_state(s3_key)? else { return Err(corrupt("key state")) };
         self.count(Counter::PendingKeys, i64::from(state.is_pending()));
         let repair = Repair::Key(s3_key.to_owned());
         if let Some(a) = &state.attempt
-            && r.0.get(&key(ATTEMPT, &[&a.nonce.to_be_bytes()])).as_deref() != Some(&k[1..])
+            && r.0.get(&key(NONCE_TABLE, &[&a.nonce.to_be_bytes()])).as_deref() != Some(&k[1..])
         {
             let what = format!("the attempt in flight at '{s3_key}' can't be found by its nonce");
             found(finding(Rule::Attempt, what, repair.clone()));
         }
-        if r.is_garbage(s3_key, &state, self.moves)? {
+        if r.is_garbage(s3_key, &state, self.has_dir_renames)? {
             let what = format!("our object at '{s3_key}' has no inode, and won't be deleted");
             found(finding(Rule::Garbage, what, repair));
         }
@@ -116,21 +116,21 @@ impl Check {
         r: Reader<'_>,
         k: &[u8],
         v: &[u8],
-        found: Found<'_>,
+        found: FindingSink<'_>,
     ) -> FsResult<()> {
-        self.counted(k);
+        self.count_record(k);
         let s3_key = std::str::from_utf8(&k[1..]).map_err(|_| corrupt("key"))?;
         let sequence = u64_at(v, 0)?;
-        if r.0.get(&key(TOMBSTONE_AGE, &[&be(sequence), &k[1..]])).is_none() {
+        if r.0.get(&key(TOMBSTONE_AGE_TABLE, &[&be(sequence), &k[1..]])).is_none() {
             let what = format!("the delete of '{s3_key}' has no record of its age");
             found(finding(Rule::Tombstone, what, Repair::Tombstone(s3_key.to_owned())));
         }
         Ok(())
     }
 
-    pub(super) fn notice(&mut self, k: &[u8], v: &[u8]) -> FsResult<()> {
-        self.counted(k);
-        self.given(Counter::NextNotice, u64_at(k, 1)?);
+    pub(super) fn check_notice(&mut self, k: &[u8], v: &[u8]) -> FsResult<()> {
+        self.count_record(k);
+        self.record_used_id(Counter::NextNotice, u64_at(k, 1)?);
         let notice: Notice = codec::decode(v).map_err(|_| corrupt("notice"))?;
         if let (Notice::ApplyLayout { inode, .. }, Some(told)) =
             (&notice, &mut self.truncate_notices)
@@ -143,18 +143,18 @@ impl Check {
         Ok(())
     }
 
-    pub(super) fn walk(&mut self, k: &[u8], v: &[u8]) -> FsResult<()> {
-        self.counted(k);
-        self.given(Counter::NextMove, u64_at(k, 1)?);
-        let _: Move = codec::decode(v).map_err(|_| corrupt("move"))?;
+    pub(super) fn check_dir_rename(&mut self, k: &[u8], v: &[u8]) -> FsResult<()> {
+        self.count_record(k);
+        self.record_used_id(Counter::NextMove, u64_at(k, 1)?);
+        let _: DirRename = codec::decode(v).map_err(|_| corrupt("move"))?;
         Ok(())
     }
 
-    pub(super) fn map(&mut self, r: Reader<'_>, found: Found<'_>) -> FsResult<()> {
+    pub(super) fn map(&mut self, r: Reader<'_>, found: FindingSink<'_>) -> FsResult<()> {
         let map = r.map()?;
         for n in &map.nodes {
             if r.shard()?.is_first() {
-                self.given(Counter::NextNode, u64::from(n.id.0));
+                self.record_used_id(Counter::NextNode, u64::from(n.id.0));
             }
             if n.state == NodeState::Gone {
                 found(finding(Rule::Map, format!("node {} is gone, but in the map", n.id), None));

@@ -3,9 +3,9 @@
 
 use super::inodes::Place;
 use crate::state::client_records::Handle;
-use crate::state::counters::{COUNTED, Counter, NUMBERS};
+use crate::state::counters::{Counter, ID_COUNTERS, RECORD_COUNTERS};
 use crate::state::dirtiness::Phase;
-use crate::state::inode::Loaded;
+use crate::state::inode::LoadedInode;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, codec};
 use ebb_metaplane_protocol::FsResult;
@@ -32,12 +32,12 @@ impl Repairer<'_, '_> {
 
     fn repair(&mut self, repair: &Repair) -> FsResult<()> {
         match repair {
-            Repair::Derive(id) => self.derive(*id),
+            Repair::Derive(id) => self.rebuild_derived_records(*id),
             Repair::Name(dir, name) => self.repair_name(*dir, name),
             Repair::Orphan(id) => self.repair_orphan(*id),
             Repair::Handle(id) => self.repair_handle(*id),
             Repair::Session(id) => self.repair_session(*id),
-            Repair::Dirty(id) => self.repair_clean(*id),
+            Repair::Dirty(id) => self.repair_wrongly_clean_inode(*id),
             Repair::Flush(id) => self.repair_flush(*id),
             Repair::Key(s3_key) => self.repair_key(s3_key),
             Repair::Record(k) => self.repair_record(k),
@@ -49,12 +49,12 @@ impl Repairer<'_, '_> {
                 Ok(())
             }
             Repair::Usage { volume, by, .. } => self.ctx.accounts().add(*volume, *by),
-            Repair::AtLeast(number, least) => self.repair_number(*number, *least),
+            Repair::AtLeast(number, least) => self.raise_id_counter(*number, *least),
             Repair::Count { counter, by, repairs } => self.repair_count(*counter, *by, *repairs),
         }
     }
 
-    fn derive(&mut self, id: InodeId) -> FsResult<()> {
+    fn rebuild_derived_records(&mut self, id: InodeId) -> FsResult<()> {
         let Some(mut n) = self.ctx.read().find_inode(id)? else { return Ok(()) };
         let in_job = self.ctx.read().belongs_to_job(&n)?;
         if n.is_in_job() != in_job {
@@ -62,27 +62,27 @@ impl Repairer<'_, '_> {
             let now = self.ctx.now;
             n.mark_dirty(now);
             self.ctx.save(n)?;
-            return self.derive(id);
+            return self.rebuild_derived_records(id);
         }
-        if let Some((since, stage)) = n.queued() {
-            self.put_if_other(&key(DIRTY, &[&be_time(since), &be(id.0)]), &[stage]);
+        if let Some((since, stage)) = n.dirty_queue_position() {
+            self.put_if_different(&key(DIRTY_QUEUE_TABLE, &[&be_time(since), &be(id.0)]), &[stage]);
         }
-        for pg in self.ctx.read().groups_of_held(&n)? {
-            if !self.ctx.read().is_held(pg, id, u64::MAX)? {
+        for pg in self.ctx.read().groups_with_dirty_data(&n)? {
+            if !self.ctx.read().had_dirty_data_at(pg, id, u64::MAX)? {
                 // Sequence 0 is the safe value: it means that the group's member may have the only
                 // copy.
-                let place = key(HELD, &[&pg.0.to_be_bytes(), &be(id.0)]);
+                let place = key(PG_DIRTY_INODE_TABLE, &[&pg.0.to_be_bytes(), &be(id.0)]);
                 self.ctx.kv.put(&place, &be(0));
             }
         }
         if !matches!(self.ctx.read().xattr_record(id), Ok(Some(_))) && n.has_xattrs() {
             self.ctx.handle_missing_xattrs(n)?;
-            return self.derive(id);
+            return self.rebuild_derived_records(id);
         }
         if n.has_inline_data() && self.ctx.read().layout_of(&n).is_err() {
             return self.ctx.mark_inline_data_lost(n);
         }
-        let own = self.ctx.read().should_own(&n)?;
+        let own = self.ctx.read().must_own_its_object(&n)?;
         if let Some(b) = n.layout.backing.as_ref().filter(|_| own) {
             let other = self.ctx.read().owner_of(&b.key)?.filter(|o| *o != id);
             let theirs = other.map(|o| self.ctx.read().find_inode(o)).transpose()?.flatten();
@@ -92,19 +92,23 @@ impl Repairer<'_, '_> {
             }
         }
         if !n.layout.truncates.is_empty() {
-            let alloc_limit = n.reach();
+            let alloc_limit = n.end_offset_on_nodes();
             let generation =
                 n.layout.truncates.iter().map(|c| c.generation).max().unwrap_or_default();
-            self.ctx.notify(Notice::ApplyLayout { inode: id, generation, alloc_limit })?;
+            self.ctx.queue_primary_notice(Notice::ApplyLayout {
+                inode: id,
+                generation,
+                alloc_limit,
+            })?;
         }
         if let Some(file) = n.link_of() {
-            self.put_if_other(&key(LINK, &[&be(file.0), &be(id.0)]), &[]);
+            self.put_if_different(&key(HARD_LINK_TABLE, &[&be(file.0), &be(id.0)]), &[]);
             return self.repair_links(file);
         }
         self.repair_links(id)?;
         let mut at = id;
         while n.is_dir() {
-            let below = self.ctx.read().below(at)?;
+            let below = self.ctx.read().summarize_subtree(at)?;
             let links = 2 + below.directories;
             let Some(d) = &mut n.dir else { return Ok(()) };
             let incomplete = below.incomplete + u64::from(!d.is_complete());
@@ -137,7 +141,7 @@ impl Repairer<'_, '_> {
     fn repair_links(&mut self, file: InodeId) -> FsResult<()> {
         let Some(mut n) = self.ctx.read().find_inode(file)? else { return Ok(()) };
         if !n.is_dir() && n.link_of().is_none() && n.nlink > 0 {
-            let links = self.ctx.read().names_of(&n)?;
+            let links = self.ctx.read().count_file_names(&n)?;
             if n.nlink != links {
                 n.nlink = links;
                 self.ctx.save(n)?;
@@ -146,7 +150,7 @@ impl Repairer<'_, '_> {
         Ok(())
     }
 
-    fn put_if_other(&mut self, k: &[u8], v: &[u8]) {
+    fn put_if_different(&mut self, k: &[u8], v: &[u8]) {
         if self.ctx.kv.get(k).as_deref() != Some(v) {
             self.ctx.kv.put(k, v);
         }
@@ -154,7 +158,7 @@ impl Repairer<'_, '_> {
 
     fn repair_name(&mut self, dir: InodeId, name: &[u8]) -> FsResult<()> {
         let Some(id) = self.ctx.read().holder(dir, name)? else { return Ok(()) };
-        if self.ctx.read().wrong_name(dir, name, id)?.is_none() {
+        if self.ctx.read().dir_entry_defect(dir, name, id)?.is_none() {
             return Ok(());
         }
         let d = self.ctx.read().find_inode(dir)?.filter(|d| d.is_dir() && d.nlink > 0);
@@ -171,7 +175,7 @@ impl Repairer<'_, '_> {
         if let (Some(_), Some(mut n)) = (&d, self.ctx.read().find_inode(id)?)
             && n.nlink > 0
             && id != InodeId::ROOT
-            && self.ctx.read().place(&n)? == Place::Lost
+            && self.ctx.read().tree_position(&n)? == TreePosition::Lost
         {
             // The inode has no other name, whatever its record says.
             (n.parent, n.name) = (dir, name.to_vec());
@@ -179,16 +183,16 @@ impl Repairer<'_, '_> {
             n.mark_dirty(now);
             self.ctx.put_entry_of(dir, name, &n);
             self.ctx.save(n)?;
-            return self.derive(dir);
+            return self.rebuild_derived_records(dir);
         }
         self.ctx.delete_entry(dir, name);
-        self.derive(dir)
+        self.rebuild_derived_records(dir)
     }
 
     fn repair_orphan(&mut self, id: InodeId) -> FsResult<()> {
         let Some(n) = self.ctx.read().find_inode(id)? else { return Ok(()) };
         if n.nlink == 0 {
-            let stays = self.ctx.read().may_stay_unnamed(&n);
+            let stays = self.ctx.read().is_still_referenced(&n);
             return if stays { Ok(()) } else { self.ctx.remove_inode(n) };
         }
         if let Some(file) = n.link_of()
@@ -200,29 +204,29 @@ impl Repairer<'_, '_> {
             }
             let parent = n.parent;
             self.ctx.remove_inode(n)?;
-            return self.derive(parent);
+            return self.rebuild_derived_records(parent);
         }
-        if self.ctx.read().place(&n)? == Place::Named {
+        if self.ctx.read().tree_position(&n)? == TreePosition::Named {
             return Ok(());
         }
         let (parent, name) = (n.parent, n.name.clone());
         let dir = self.ctx.read().find_inode(parent)?.filter(|d| d.is_dir() && d.nlink > 0);
         let free = self.ctx.read().entry(parent, &name)?.is_none();
         if let (Some(dir), true) = (&dir, free)
-            && self.ctx.read().place(dir)? == Place::Named
+            && self.ctx.read().tree_position(dir)? == TreePosition::Named
             && self.ctx.read().path_of(parent)?.len() < crate::limits::PATH_COMPONENTS_MAX
         {
             self.ctx.put_entry_of(parent, &name, &n);
-            return self.derive(parent);
+            return self.rebuild_derived_records(parent);
         }
         if self.ctx.read().holder(parent, &name)? == Some(id) {
             self.ctx.delete_entry(parent, &name);
         }
-        self.put_in_root(n)
+        self.attach_to_root_dir(n)
     }
 
     /// Gives an unreachable inode a name in the root.
-    fn put_in_root(&mut self, mut n: Loaded) -> FsResult<()> {
+    fn attach_to_root_dir(&mut self, mut n: LoadedInode) -> FsResult<()> {
         let (id, old) = (n.id, n.parent);
         let name = format!("lost+found-{:x}", id.0).into_bytes();
         if self.ctx.read().holder(InodeId::ROOT, &name)?.is_some_and(|other| other != id) {
@@ -236,50 +240,58 @@ impl Repairer<'_, '_> {
         self.ctx.save(n)?;
         if is_dir {
             // The walk of a rename finds the objects below, which are still at the old path.
-            self.ctx.begin_move(id, String::new())?;
-            self.derive(id)?;
+            self.ctx.queue_dir_rename_walk(id, String::new())?;
+            self.rebuild_derived_records(id)?;
         }
-        self.derive(InodeId::ROOT)?;
-        self.derive(old)
+        self.rebuild_derived_records(InodeId::ROOT)?;
+        self.rebuild_derived_records(old)
     }
 
     fn repair_handle(&mut self, id: HandleId) -> FsResult<()> {
-        let Some(bytes) = self.ctx.kv.get(&key(HANDLE, &[&be(id.0)])) else { return Ok(()) };
+        let Some(bytes) = self.ctx.kv.get(&key(HANDLE_TABLE, &[&be(id.0)])) else { return Ok(()) };
         let h: Handle = codec::decode(&bytes).map_err(|_| corrupt("handle"))?;
         let lives = self.ctx.read().session_exists(h.session)?;
         if !lives || self.ctx.read().find_inode(h.inode)?.is_none() {
             self.ctx.close_handle(id, &h)?;
             return self.repair_session(h.session);
         }
-        self.put_if_other(&key(OPEN, &[&be(h.inode.0), &be(id.0)]), &be(h.session.0));
-        let of_session = key(SESSION_HANDLE, &[&be(h.session.0), &be(h.inode.0), &be(id.0)]);
-        self.put_if_other(&of_session, &[u8::from(h.write)]);
+        self.put_if_different(
+            &key(INODE_HANDLE_TABLE, &[&be(h.inode.0), &be(id.0)]),
+            &be(h.session.0),
+        );
+        let of_session = key(SESSION_HANDLE_TABLE, &[&be(h.session.0), &be(h.inode.0), &be(id.0)]);
+        self.put_if_different(&of_session, &[u8::from(h.write)]);
         self.repair_session(h.session)
     }
 
     fn repair_session(&mut self, id: SessionId) -> FsResult<()> {
         let (replies, handles) = self.ctx.read().session_counts(id);
         let Some(s) = self.ctx.read().session(id)? else { return Ok(()) };
-        let place = key(CLIENT, &[&s.client.to_be_bytes()]);
+        let place = key(CLIENT_SESSION_TABLE, &[&s.client.to_be_bytes()]);
         if let Some(v) = self.ctx.kv.get(&place) {
             let other = SessionId(u64_at(&v, 0)?);
             if other != id && self.ctx.read().session(other)?.is_some_and(|o| o.client == s.client)
             {
                 // The client has another session. This one ends, and its open files are fenced.
-                return self.end_copy(id, &place, other);
+                return self.end_duplicate_session(id, &place, other);
             }
         }
-        self.put_if_other(&place, &be(id.0));
+        self.put_if_different(&place, &be(id.0));
         self.ctx.update_session(id, |s| (s.replies, s.handles) = (replies, handles))
     }
 
-    fn end_copy(&mut self, id: SessionId, place: &[u8], keeps: SessionId) -> FsResult<()> {
+    fn end_duplicate_session(
+        &mut self,
+        id: SessionId,
+        place: &[u8],
+        keeps: SessionId,
+    ) -> FsResult<()> {
         self.ctx.end_sessions(&[id])?;
         self.ctx.kv.put(place, &be(keeps.0));
         Ok(())
     }
 
-    fn repair_clean(&mut self, id: InodeId) -> FsResult<()> {
+    fn repair_wrongly_clean_inode(&mut self, id: InodeId) -> FsResult<()> {
         let Some(mut n) = self.ctx.read().find_inode(id)? else { return Ok(()) };
         let moving = self.ctx.read().pending_moves()? > 0;
         if self.ctx.read().is_validly_clean(&n, moving)? {
@@ -293,22 +305,22 @@ impl Repairer<'_, '_> {
     fn repair_flush(&mut self, id: InodeId) -> FsResult<()> {
         let Some(n) = self.ctx.read().find_inode(id)? else { return Ok(()) };
         let Phase::Flushing(f) = n.phase.clone() else { return Ok(()) };
-        if self.ctx.read().has_attempt(&n)? { Ok(()) } else { self.ctx.give_up(n, f) }
+        if self.ctx.read().has_attempt(&n)? { Ok(()) } else { self.ctx.abort_flush(n, f) }
     }
 
     fn repair_key(&mut self, s3_key: &str) -> FsResult<()> {
         let Some(mut state) = self.ctx.read().key_state(s3_key)? else { return Ok(()) };
         let Some(nonce) = state.attempt.as_ref().map(|a| a.nonce) else {
-            return self.ctx.reconsider(s3_key);
+            return self.ctx.update_delete_decision(s3_key);
         };
-        let there = self.ctx.nonce_key(nonce)?;
+        let there = self.ctx.key_of_nonce(nonce)?;
         if let Some(other) = there.filter(|other| other != s3_key) {
             let theirs = self.ctx.read().key_state(&other)?.and_then(|k| k.attempt);
             if theirs.is_some_and(|a| a.nonce == nonce) {
                 // A nonce belongs to one attempt: the one at the key in the nonce's record.
                 state.attempt = None;
                 self.ctx.put_key(s3_key, &state)?;
-                return self.ctx.reconsider(s3_key);
+                return self.ctx.update_delete_decision(s3_key);
             }
         }
         self.ctx.log_nonce(nonce, s3_key);
@@ -317,54 +329,56 @@ impl Repairer<'_, '_> {
 
     fn repair_record(&mut self, k: &[u8]) -> FsResult<()> {
         let Some(v) = self.ctx.kv.get(k).filter(|_| k.len() > 1) else { return Ok(()) };
-        if self.ctx.read().stale(k, &v)?.is_none() {
+        if self.ctx.read().derived_record_defect(k, &v)?.is_none() {
             return Ok(());
         }
         match k[0] {
             // Other sessions' locks on the file stay.
-            SESSION_LOCK => {
+            SESSION_LOCK_TABLE => {
                 return self.ctx.drop_locks(SessionId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
             }
-            LOCK => return self.ctx.repair_locks(InodeId(u64_at(k, 1)?)),
-            XATTR => return self.ctx.repair_xattrs(InodeId(u64_at(k, 1)?)),
+            LOCK_TABLE => return self.ctx.repair_locks(InodeId(u64_at(k, 1)?)),
+            XATTR_TABLE => return self.ctx.repair_xattrs(InodeId(u64_at(k, 1)?)),
             _ => {}
         }
         self.ctx.kv.delete(k);
         match k[0] {
-            LINK => self.repair_links(InodeId(u64_at(k, 1)?)),
+            HARD_LINK_TABLE => self.repair_links(InodeId(u64_at(k, 1)?)),
             // The inode may need another record in the queue.
-            DIRTY => self.derive(InodeId(u64_at(k, 9)?)),
-            SESSION_HANDLE | REPLY => self.repair_session(SessionId(u64_at(k, 1)?)),
-            OWNER => {
+            DIRTY_QUEUE_TABLE => self.rebuild_derived_records(InodeId(u64_at(k, 9)?)),
+            SESSION_HANDLE_TABLE | REPLY_TABLE => self.repair_session(SessionId(u64_at(k, 1)?)),
+            KEY_OWNER_TABLE => {
                 match self
                     .ctx
                     .read()
                     .inode_at_key(std::str::from_utf8(&k[1..]).unwrap_or_default())?
                 {
-                    Some(id) => self.derive(id),
+                    Some(id) => self.rebuild_derived_records(id),
                     None => Ok(()),
                 }
             }
             // Deletes an unlinked inode that only this record kept.
-            OPEN | LINGERING => match self.ctx.read().find_inode(InodeId(u64_at(k, 1)?))? {
-                Some(n) if !self.ctx.read().may_stay_unnamed(&n) => self.ctx.remove_inode(n),
-                _ => Ok(()),
-            },
+            INODE_HANDLE_TABLE | UNLINKED_LEASED_TABLE => {
+                match self.ctx.read().find_inode(InodeId(u64_at(k, 1)?))? {
+                    Some(n) if !self.ctx.read().is_still_referenced(&n) => self.ctx.remove_inode(n),
+                    _ => Ok(()),
+                }
+            }
             _ => Ok(()),
         }
     }
 
     fn repair_tombstone(&mut self, s3_key: &str) -> FsResult<()> {
         let Some(sequence) = self.ctx.read().tombstone(s3_key)? else { return Ok(()) };
-        let age = key(TOMBSTONE_AGE, &[&be(sequence), s3_key.as_bytes()]);
+        let age = key(TOMBSTONE_AGE_TABLE, &[&be(sequence), s3_key.as_bytes()]);
         if self.ctx.kv.get(&age).is_none() {
             self.ctx.kv.put(&age, &be_time(self.ctx.now));
         }
         Ok(())
     }
 
-    fn repair_number(&mut self, number: u8, least: u64) -> FsResult<()> {
-        let Some(counter) = Counter::of(number).filter(|c| NUMBERS.contains(c)) else {
+    fn raise_id_counter(&mut self, number: u8, least: u64) -> FsResult<()> {
+        let Some(counter) = Counter::of(number).filter(|c| ID_COUNTERS.contains(c)) else {
             return Ok(());
         };
         if self.ctx.read().counter(counter)? < least {
@@ -376,7 +390,7 @@ impl Repairer<'_, '_> {
     /// Corrects a counter by a difference. That is still right, because commands since the check
     /// have changed the wrong count and the right count equally.
     fn repair_count(&mut self, number: u8, by: i64, repairs: u64) -> FsResult<()> {
-        let Some(counter) = Counter::of(number).filter(|c| COUNTED.contains(c)) else {
+        let Some(counter) = Counter::of(number).filter(|c| RECORD_COUNTERS.contains(c)) else {
             return Ok(());
         };
         if self.ctx.read().counter(Counter::Repairs)? != repairs {

@@ -1,7 +1,7 @@
 //! Checks the inodes' volume ids and the accounts against the user table and the jobs, and repairs
 //! them.
 
-use super::{Check, Found, finding};
+use super::{Check, FindingSink, finding};
 use crate::Reader;
 use crate::state::counters::Counter;
 use crate::state::inode::Inode;
@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 impl Reader<'_> {
     /// The accounts that must exist, with their limits.
-    fn accounts_due(&self) -> FsResult<BTreeMap<VolumeId, Limits>> {
+    fn expected_accounts(&self) -> FsResult<BTreeMap<VolumeId, Limits>> {
         let user_table = self.user_table()?;
         let volumes = user_table.volumes.iter().map(|v| (v.id, v.limits));
         let users = user_table.users.iter().map(|u| (VolumeId::of_jobs(u.id), u.job_limits));
@@ -26,15 +26,15 @@ impl Reader<'_> {
     }
 
     pub(crate) fn account_ids(&self) -> FsResult<Vec<VolumeId>> {
-        let all = self.scan_prefix(&[ACCOUNT], None, usize::MAX);
+        let all = self.scan_prefix(&[ACCOUNT_TABLE], None, usize::MAX);
         all.iter().map(|(k, _)| u64_at(k, 1).map(VolumeId)).collect()
     }
 }
 
 /// Checks all records that follow from the user table.
-pub(super) fn user_table(r: Reader<'_>, found: Found<'_>) -> FsResult<()> {
-    let (user_table, due) = (r.user_table()?, r.accounts_due()?);
-    let paths = r.scan_prefix(&[VOLUME_PATH], None, usize::MAX);
+pub(super) fn user_table(r: Reader<'_>, found: FindingSink<'_>) -> FsResult<()> {
+    let (user_table, due) = (r.user_table()?, r.expected_accounts()?);
+    let paths = r.scan_prefix(&[VOLUME_PATH_TABLE], None, usize::MAX);
     let has_limits = |(id, limits): (&VolumeId, &Limits)| {
         r.account(*id).is_ok_and(|account| account.is_some_and(|a| a.limits == *limits))
     };
@@ -52,12 +52,17 @@ pub(super) fn user_table(r: Reader<'_>, found: Found<'_>) -> FsResult<()> {
 
 impl Check {
     /// Checks an inode's volume id, and adds the inode to the sums.
-    pub(super) fn stamp(&mut self, r: Reader<'_>, n: &Inode, found: Found<'_>) -> FsResult<()> {
+    pub(super) fn check_volume_id(
+        &mut self,
+        r: Reader<'_>,
+        n: &Inode,
+        found: FindingSink<'_>,
+    ) -> FsResult<()> {
         let by = n.charge().usage.since(Usage::default());
         accounts_of(n.volume).for_each(|id| self.used.entry(id).or_default().add(by));
         // A path that leads nowhere has its own finding.
         if !r.is_stamping()?
-            && let Ok(right) = r.stamp_for(n)
+            && let Ok(right) = r.expected_volume_of(n)
             && right != n.volume
         {
             let what = format!("inode {} is in volume {right}, but says {}", n.id, n.volume);
@@ -66,7 +71,12 @@ impl Check {
         Ok(())
     }
 
-    pub(super) fn account(&mut self, r: Reader<'_>, k: &[u8], found: Found<'_>) -> FsResult<()> {
+    pub(super) fn account(
+        &mut self,
+        r: Reader<'_>,
+        k: &[u8],
+        found: FindingSink<'_>,
+    ) -> FsResult<()> {
         let volume = VolumeId(u64_at(k, 1)?);
         let right = self.used.get(&volume).copied().unwrap_or_default();
         if let Some(account) = r.account(volume)?.filter(|account| account.used != right) {
@@ -85,15 +95,15 @@ impl Check {
 
 impl Ctx<'_> {
     pub(super) fn repair_volumes(&mut self) -> FsResult<()> {
-        self.follow_user_table()?;
-        let due = self.read().accounts_due()?;
+        self.sync_with_user_table()?;
+        let due = self.read().expected_accounts()?;
         // The account of an ended job is left to the next usage scan, which closes it.
         let is_stray = |id: &VolumeId| !id.is_job() && !due.contains_key(id);
         for stray in self.read().account_ids()?.into_iter().filter(is_stray) {
             self.accounts().close(stray);
         }
         due.into_iter().for_each(|(volume, limits)| self.accounts().open(volume, limits));
-        self.begin_pass();
+        self.begin_volume_pass();
         Ok(())
     }
 }

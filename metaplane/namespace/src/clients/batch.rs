@@ -9,7 +9,7 @@ use crate::clients::late::Late;
 use crate::limits::{KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
 use crate::state::client_records::DelegationState;
 use crate::state::counters::Counter;
-use crate::state::inode::{Inode, Loaded};
+use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::Ctx;
 use crate::tree::directory::check_name;
 use crate::users::quota::quota_account;
@@ -24,9 +24,9 @@ use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
 /// A session gets enough inode numbers for three batches like its last one, and at least this many.
-const NUMBERS_MIN: u64 = 32;
+const RESERVED_INODE_NUMBERS_MIN: u64 = 32;
 /// A client's time is accepted as a ctime if it is at most this many ns ahead of the leader's.
-const AHEAD_NS_MAX: i64 = 10_000_000_000;
+const CLIENT_CLOCK_LEAD_NS_MAX: i64 = 10_000_000_000;
 /// A session may send this many full batches after a reply with a recall. A client's queue holds
 /// fewer.
 pub(crate) const RECALLED_BATCHES_MAX: usize = 4;
@@ -36,16 +36,16 @@ pub(crate) const RECALLED_BATCHES_MAX: usize = 4;
 struct DirectoryBatch<'t> {
     session: SessionId,
     delegation_state: &'t mut DelegationState,
-    late: Option<&'t mut Late>,
-    dir: Loaded,
+    late: Option<&'t mut LateBatchState>,
+    dir: LoadedInode,
     prefix: String,
     /// The time of the last change of a name.
-    touched: Option<Time>,
-    subdirs: i32,
-    longest: usize,
+    names_changed_at: Option<Time>,
+    subdir_count_delta: i32,
+    longest_name_bytes: usize,
 }
 
-fn is_valid(kind: FileKind, inline_data: Option<&InlineData>) -> bool {
+fn is_valid_content(kind: FileKind, inline_data: Option<&InlineData>) -> bool {
     match (kind, inline_data) {
         (FileKind::File | FileKind::Directory, None) => true,
         (FileKind::File, Some(inline_data)) => inline_data.0.len() <= InlineData::BYTES_MAX,
@@ -103,7 +103,7 @@ impl Ctx<'_> {
             }
         }
         let made = batch.changes.iter().filter(|c| matches!(c.act, Act::Make { .. })).count();
-        let wanted = NUMBERS_MIN.max(3 * made as u64);
+        let wanted = RESERVED_INODE_NUMBERS_MIN.max(3 * made as u64);
         if !delegation_state.volumes.is_empty()
             && applied.dropped_in.is_empty()
             && delegation_state.numbers.count() < wanted
@@ -112,7 +112,7 @@ impl Ctx<'_> {
             for account in delegation_state.reservation(session).accounts {
                 count = count.min(self.read().reservable_names(account)?.unwrap_or(count));
             }
-            let numbers = self.new_numbers(count)?;
+            let numbers = self.reserve_inode_numbers(count)?;
             self.change_delegation_state(session, &mut delegation_state, |delegation_state| {
                 delegation_state.numbers.0.extend(numbers)
             })?;
@@ -129,8 +129,8 @@ impl Ctx<'_> {
         &mut self,
         session: SessionId,
         delegation_state: &mut DelegationState,
-        late: Option<&mut Late>,
-        dir: Option<Loaded>,
+        late: Option<&mut LateBatchState>,
+        dir: Option<LoadedInode>,
         all: &[Change],
     ) -> FsResult<bool> {
         let id = all[0].dir;
@@ -144,32 +144,32 @@ impl Ctx<'_> {
         let Some(dir) = dir.filter(|dir| is_taken && r.check_job_is_open(dir).is_ok()) else {
             return Ok(false);
         };
-        let (prefix, touched) = (r.prefix_of(id)?, None);
+        let (prefix, names_changed_at) = (r.prefix_of(id)?, None);
         let mut pending = DirectoryBatch {
             session,
             delegation_state,
             late,
             dir,
             prefix,
-            touched,
-            subdirs: 0,
-            longest: 0,
+            names_changed_at,
+            subdir_count_delta: 0,
+            longest_name_bytes: 0,
         };
         let mut is_whole = true;
         for change in all {
-            is_whole &= self.change(&mut pending, change)?;
+            is_whole &= self.apply_change(&mut pending, change)?;
             if !is_whole && pending.late.is_some() {
                 break;
             }
         }
-        if let Some(at) = pending.touched.map(|at| self.plausible_ctime(at)) {
+        if let Some(at) = pending.names_changed_at.map(|at| self.plausible_ctime(at)) {
             let now = self.now;
             self.update(id, |dir| {
-                dir.nlink = dir.nlink.saturating_add_signed(pending.subdirs);
-                dir.changed_by_holder(at, now);
+                dir.nlink = dir.nlink.saturating_add_signed(pending.subdir_count_delta);
+                dir.record_delegated_change(at, now);
                 dir.mtime = dir.ctime;
             })?;
-            self.note_depth(id, pending.longest)?;
+            self.raise_max_key_length(id, pending.longest_name_bytes)?;
         }
         // The directory may have become part of a volume since it was delegated.
         let (r, volume) = (self.read(), pending.dir.volume);
@@ -184,22 +184,33 @@ impl Ctx<'_> {
     }
 
     fn plausible_ctime(&self, at: Time) -> Time {
-        if at.0 > self.now.0.saturating_add(AHEAD_NS_MAX) { self.now } else { at }
+        if at.0 > self.now.0.saturating_add(CLIENT_CLOCK_LEAD_NS_MAX) { self.now } else { at }
     }
 
     /// Applies one change. Returns `false` if the change breaks a rule.
-    fn change(&mut self, pending: &mut DirectoryBatch<'_>, change: &Change) -> FsResult<bool> {
+    fn apply_change(
+        &mut self,
+        pending: &mut DirectoryBatch<'_>,
+        change: &Change,
+    ) -> FsResult<bool> {
         let (dir, id) = (change.dir, change.inode);
         let lineage = match &change.act {
             Act::Make { name, at, kind, stat, inline_data } => {
-                pending.touched = Some(*at);
-                return self.make_queued(pending, id, name, *kind, stat, inline_data.as_ref());
+                pending.names_changed_at = Some(*at);
+                return self.apply_batched_create(
+                    pending,
+                    id,
+                    name,
+                    *kind,
+                    stat,
+                    inline_data.as_ref(),
+                );
             }
             Act::Set { lineage, .. } | Act::Remove { lineage, .. } => *lineage,
             Act::Return => return Ok(false),
         };
         let id = pending.late.as_ref().map_or(id, |late| late.inode(id));
-        let is_same = |n: &Loaded| {
+        let is_same = |n: &LoadedInode| {
             let is_covered = match &n.dir {
                 Some(_) => {
                     n.is_delegated_to(pending.session, pending.delegation_state) && !n.is_moving()
@@ -218,12 +229,17 @@ impl Ctx<'_> {
                 // A removal by another client counts as the later change.
                 None if is_gone => return Ok(true),
                 // The handles of the batch's own session have ended with it.
-                Some(n) if is_removal && (late.is_used(n) || self.read().is_open(id)) => {
+                Some(n)
+                    if is_removal && (late.was_used_since_end(n) || self.read().is_open(id)) =>
+                {
                     return Ok(true);
                 }
-                Some(n) if inline_data.is_none() && late.is_changed(n) => return Ok(true),
+                Some(n) if inline_data.is_none() && late.was_changed_since_end(n) => {
+                    return Ok(true);
+                }
                 Some(n)
-                    if inline_data.is_some() && (late.is_used(n) || !n.awaits_inline_data()) =>
+                    if inline_data.is_some()
+                        && (late.was_used_since_end(n) || !n.awaits_inline_data()) =>
                 {
                     found = self.new_file_for_inline_data(late, n)?;
                 }
@@ -233,7 +249,7 @@ impl Ctx<'_> {
         let r = self.read();
         match (&change.act, found) {
             (Act::Set { stat, .. }, Some(n)) if n.attrs_complete => {
-                return self.set_queued(n, stat, inline_data);
+                return self.apply_batched_setattr(n, stat, inline_data);
             }
             (Act::Remove { name, at, .. }, Some(n))
                 if n.name == *name
@@ -242,8 +258,8 @@ impl Ctx<'_> {
             {
                 let key =
                     n.has_key().then(|| r.key_in(&pending.prefix, name, n.is_dir())).transpose()?;
-                (pending.touched, pending.subdirs) =
-                    (Some(*at), pending.subdirs - i32::from(n.is_dir()));
+                (pending.names_changed_at, pending.subdir_count_delta) =
+                    (Some(*at), pending.subdir_count_delta - i32::from(n.is_dir()));
                 self.delete_entry(dir, name);
                 self.drop_name(id, key.as_deref())?;
             }
@@ -253,7 +269,7 @@ impl Ctx<'_> {
         Ok(inline_data.is_none())
     }
 
-    fn make_queued(
+    fn apply_batched_create(
         &mut self,
         pending: &mut DirectoryBatch<'_>,
         id: InodeId,
@@ -266,7 +282,7 @@ impl Ctx<'_> {
         let is_on_devices = kind == FileKind::File && id.origin() == origin_on_devices(dir);
         if id.origin() != dir.origin() && !is_on_devices
             || !pending.delegation_state.numbers.take(id.with_origin(0).0)
-            || !is_valid(kind, inline_data)
+            || !is_valid_content(kind, inline_data)
             || check_name(dir, name).is_err()
         {
             return Ok(false);
@@ -283,7 +299,7 @@ impl Ctx<'_> {
             return Ok(false);
         }
         let mut n = Inode::new(id, kind, dir, &name, Permissions::default(), self.now);
-        n.take_stat(stat);
+        n.copy_attrs_from(stat);
         (n.ctime, n.etag) =
             (self.plausible_ctime(stat.ctime), Etag::default().next(id, stat.ctime));
         n.mark_dirty(self.now);
@@ -294,20 +310,22 @@ impl Ctx<'_> {
         } else if let Some(InlineData(target)) = inline_data {
             (n.size, n.target) = (target.len() as u64, target.clone());
         }
-        (pending.subdirs, pending.longest) =
-            (pending.subdirs + i32::from(is_dir), pending.longest.max(length));
+        (pending.subdir_count_delta, pending.longest_name_bytes) = (
+            pending.subdir_count_delta + i32::from(is_dir),
+            pending.longest_name_bytes.max(length),
+        );
         self.put_entry(dir, &name, id);
-        self.save(Loaded::created(n)).map(|()| true)
+        self.save(LoadedInode::created(n)).map(|()| true)
     }
 
-    fn set_queued(
+    fn apply_batched_setattr(
         &mut self,
-        mut n: Loaded,
+        mut n: LoadedInode,
         stat: &Stat,
         inline_data: Option<&InlineData>,
     ) -> FsResult<bool> {
         if let Some(inline_data) = inline_data {
-            if !n.awaits_inline_data() || !is_valid(n.kind, Some(inline_data)) {
+            if !n.awaits_inline_data() || !is_valid_content(n.kind, Some(inline_data)) {
                 return Ok(false);
             }
             self.set_inline_data(&mut n, inline_data);
@@ -316,14 +334,14 @@ impl Ctx<'_> {
             n.layout.version = LayoutVersion(n.layout.version.0 + 1);
         }
         if *stat != Stat::from(&n.attr()) {
-            n.take_stat(stat);
-            n.changed_by_holder(self.plausible_ctime(stat.ctime), self.now);
+            n.copy_attrs_from(stat);
+            n.record_delegated_change(self.plausible_ctime(stat.ctime), self.now);
         }
         self.save(n).map(|()| true)
     }
 
     /// Reserves a range of `count` inode numbers. `None`: `count` is 0, or the numbers are used up.
-    fn new_numbers(&mut self, count: u64) -> FsResult<Option<(u64, u64)>> {
+    fn reserve_inode_numbers(&mut self, count: u64) -> FsResult<Option<(u64, u64)>> {
         let incarnation = Incarnation(self.read().counter(Counter::Incarnation)? as u16);
         let first = self.read().counter(Counter::NextInode)? + 1;
         if count == 0 || first + count >= InodeId::counter_end(incarnation) {
@@ -337,15 +355,15 @@ impl Ctx<'_> {
 
 impl Inode {
     /// Sets all attributes of `stat` except the ctime.
-    fn take_stat(&mut self, stat: &Stat) {
+    fn copy_attrs_from(&mut self, stat: &Stat) {
         self.set_mode(stat.mode);
         (self.uid, self.gid, self.atime, self.mtime) = (stat.uid, stat.gid, stat.atime, stat.mtime);
     }
 
     /// Like `changed_at`, with the ctime that the client has shown.
-    fn changed_by_holder(&mut self, ctime: Time, now: Time) {
+    fn record_delegated_change(&mut self, ctime: Time, now: Time) {
         self.meta_version += 1;
-        self.touch(ctime);
+        self.advance_ctime(ctime);
         self.mark_dirty(now);
     }
 }

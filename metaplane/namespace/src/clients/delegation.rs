@@ -9,7 +9,7 @@ use crate::Reader;
 use crate::clients::batch::RECALLED_BATCHES_MAX;
 use crate::limits::PREFIX_BYTES_MAX;
 use crate::state::client_records::DelegationState;
-use crate::state::inode::{Inode, Loaded};
+use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::Ctx;
 use crate::users::quota::{Reservation, Reserved, quota_account};
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
@@ -145,7 +145,7 @@ impl Reader<'_> {
             && dir.nlink > 0
             // New inodes get the metadata shard and the pool of the directory's own number.
             && of_inode(dir.id, shard.count) == shard.own
-            && self.policy(dir)?.is_none()
+            && self.replication_policy(dir)?.is_none()
             && dir.attrs_complete
             && dir.dir.as_ref().is_some_and(|d| d.is_complete())
             && (dir.is_in_job() || !self.is_read_only()?))
@@ -158,7 +158,7 @@ impl Reader<'_> {
         session: SessionId,
         dir: InodeId,
         names_max: u32,
-    ) -> FsResult<Option<(Loaded, Vec<Loaded>)>> {
+    ) -> FsResult<Option<(LoadedInode, Vec<LoadedInode>)>> {
         let Ok(n) = self.dir_inode(dir) else { return Ok(None) };
         let may_be = self.takes_batches(&n)?
             && self.holder_besides(&n, session)?.is_none()

@@ -10,15 +10,15 @@ use ebb_metaplane_protocol::query::{OpenHandle, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::{FsError, FsResult};
 
 /// The records of a handle.
-fn rows(id: HandleId, h: &Handle) -> [(Vec<u8>, Vec<u8>); 2] {
-    let by_session = key(SESSION_HANDLE, &[&be(h.session.0), &be(h.inode.0), &be(id.0)]);
-    [(key(HANDLE, &[&be(id.0)]), codec::encode(h)), (by_session, vec![u8::from(h.write)])]
+fn handle_records(id: HandleId, h: &Handle) -> [(Vec<u8>, Vec<u8>); 2] {
+    let by_session = key(SESSION_HANDLE_TABLE, &[&be(h.session.0), &be(h.inode.0), &be(id.0)]);
+    [(key(HANDLE_TABLE, &[&be(id.0)]), codec::encode(h)), (by_session, vec![u8::from(h.write)])]
 }
 
 impl Reader<'_> {
     /// A handle of a session.
     pub(crate) fn handle(&self, session: SessionId, id: HandleId) -> FsResult<Option<Handle>> {
-        let Some(bytes) = self.0.get(&key(HANDLE, &[&be(id.0)])) else { return Ok(None) };
+        let Some(bytes) = self.0.get(&key(HANDLE_TABLE, &[&be(id.0)])) else { return Ok(None) };
         let handle: Handle = codec::decode(&bytes).map_err(|_| corrupt("handle"))?;
         Ok((handle.session == session).then_some(handle))
     }
@@ -28,9 +28,9 @@ impl Reader<'_> {
         session: SessionId,
         last: Option<(InodeId, HandleId)>,
     ) -> FsResult<Vec<OpenHandle>> {
-        let prefix = key(SESSION_HANDLE, &[&be(session.0)]);
+        let prefix = key(SESSION_HANDLE_TABLE, &[&be(session.0)]);
         let from = last.map(|(inode, handle)| {
-            after(&key(SESSION_HANDLE, &[&be(session.0), &be(inode.0), &be(handle.0)]))
+            after(&key(SESSION_HANDLE_TABLE, &[&be(session.0), &be(inode.0), &be(handle.0)]))
         });
         let page = self.scan_prefix(&prefix, from.as_deref(), PAGE_ENTRIES_MAX as usize);
         let open = |(k, _): &(Vec<u8>, Vec<u8>)| {
@@ -42,17 +42,18 @@ impl Reader<'_> {
     }
     /// Whether any session has the inode open.
     pub(crate) fn is_open(&self, inode: InodeId) -> bool {
-        self.any_with_prefix(&key(OPEN, &[&be(inode.0)]))
+        self.any_with_prefix(&key(INODE_HANDLE_TABLE, &[&be(inode.0)]))
     }
     /// Whether another session may have the inode open.
     pub(crate) fn is_open_besides(&self, inode: InodeId, session: SessionId) -> bool {
-        const SCANNED_MAX: usize = 64;
-        let some = self.scan_prefix(&key(OPEN, &[&be(inode.0)]), None, SCANNED_MAX);
-        some.len() == SCANNED_MAX || some.iter().any(|(_, holder)| *holder != be(session.0))
+        const HANDLES_SCANNED_MAX: usize = 64;
+        let some =
+            self.scan_prefix(&key(INODE_HANDLE_TABLE, &[&be(inode.0)]), None, HANDLES_SCANNED_MAX);
+        some.len() == HANDLES_SCANNED_MAX || some.iter().any(|(_, holder)| *holder != be(session.0))
     }
     /// Whether this session has the inode open.
     pub(crate) fn session_has_open(&self, session: SessionId, inode: InodeId) -> bool {
-        self.any_with_prefix(&key(SESSION_HANDLE, &[&be(session.0), &be(inode.0)]))
+        self.any_with_prefix(&key(SESSION_HANDLE_TABLE, &[&be(session.0), &be(inode.0)]))
     }
     /// Whether another session than `session` may have a write grant for the inode: it has an open
     /// handle, or it has ended and its fence may not have reached every primary yet. If so, a
@@ -66,7 +67,7 @@ impl Reader<'_> {
         self.has_writer(inode, None)
     }
     fn has_writer(&self, inode: InodeId, besides: Option<SessionId>) -> FsResult<bool> {
-        let prefix = key(OPEN, &[&be(inode.0)]);
+        let prefix = key(INODE_HANDLE_TABLE, &[&be(inode.0)]);
         let mut from = prefix.clone();
         loop {
             let page = self.scan_prefix(&prefix, Some(&from), 256);
@@ -74,7 +75,7 @@ impl Reader<'_> {
             from = after(last);
             for (k, v) in page {
                 let (handle, holder) = (u64_at(&k, 9)?, u64_at(&v, 0)?);
-                let mode = key(SESSION_HANDLE, &[&be(holder), &be(inode.0), &be(handle)]);
+                let mode = key(SESSION_HANDLE_TABLE, &[&be(holder), &be(inode.0), &be(handle)]);
                 if besides != Some(SessionId(holder)) && self.0.get(&mode).is_some_and(|m| m == [1])
                 {
                     return Ok(true);
@@ -96,25 +97,25 @@ impl Reader<'_> {
 impl Ctx<'_> {
     pub(crate) fn open_handle(&mut self, h: &Handle) -> FsResult<HandleId> {
         let id = HandleId(self.kv.next(Counter::NextHandle)?);
-        for (place, row) in rows(id, h) {
+        for (place, row) in handle_records(id, h) {
             self.kv.put_new(&place, &row);
         }
-        self.kv.put_new(&key(OPEN, &[&be(h.inode.0), &be(id.0)]), &be(h.session.0));
+        self.kv.put_new(&key(INODE_HANDLE_TABLE, &[&be(h.inode.0), &be(id.0)]), &be(h.session.0));
         self.update_session(h.session, |s| s.handles += 1)?;
         Ok(id)
     }
 
     pub(crate) fn put_handle(&mut self, id: HandleId, h: &Handle) {
-        for (place, row) in rows(id, h) {
+        for (place, row) in handle_records(id, h) {
             self.kv.put(&place, &row);
         }
     }
 
     /// Deletes a handle. If it is the last one of an unlinked inode, deletes the inode too.
     pub(crate) fn close_handle(&mut self, id: HandleId, h: &Handle) -> FsResult<()> {
-        self.kv.delete(&key(HANDLE, &[&be(id.0)]));
-        self.kv.delete(&key(SESSION_HANDLE, &[&be(h.session.0), &be(h.inode.0), &be(id.0)]));
-        self.kv.delete(&key(OPEN, &[&be(h.inode.0), &be(id.0)]));
+        self.kv.delete(&key(HANDLE_TABLE, &[&be(id.0)]));
+        self.kv.delete(&key(SESSION_HANDLE_TABLE, &[&be(h.session.0), &be(h.inode.0), &be(id.0)]));
+        self.kv.delete(&key(INODE_HANDLE_TABLE, &[&be(h.inode.0), &be(id.0)]));
         self.update_session(h.session, |s| s.handles = s.handles.saturating_sub(1))?;
         if self.read().has_locks(h.session, h.inode)
             && !self.read().session_has_open(h.session, h.inode)
@@ -122,7 +123,7 @@ impl Ctx<'_> {
             self.drop_locks(h.session, h.inode)?;
         }
         match self.read().find_inode(h.inode)? {
-            Some(n) if !self.read().may_stay_unnamed(&n) => self.remove_inode(n),
+            Some(n) if !self.read().is_still_referenced(&n) => self.remove_inode(n),
             _ => Ok(()),
         }
     }

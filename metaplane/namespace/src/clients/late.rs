@@ -11,8 +11,8 @@
 
 use crate::Reader;
 use crate::state::client_records::{DelegationState, Session};
-use crate::state::inode::{Inode, Loaded};
-use crate::state::inode_parts::weight_of;
+use crate::state::inode::{Inode, LoadedInode};
+use crate::state::inode_parts::inline_data_weight;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InlineData, InodeId, SessionId, UserId, VolumeId, codec};
 use ebb_metaplane_protocol::batch::{Act, Applied, Batch, CHANGES_MAX, Change};
@@ -23,13 +23,13 @@ use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// For each user, the delegation states of this many ended sessions are kept.
-const ENDED_MAX: u64 = 16_384;
-/// Limit of [`Late::replaced`].
-const REPLACED_MAX: usize = 64;
+const ENDED_SESSIONS_PER_USER_MAX: u64 = 16_384;
+/// Limit of [`LateBatchState::replaced`].
+const REPLACED_FILES_MAX: usize = 64;
 
 /// What late batches need to know about their ended session, besides its delegation state.
 #[derive(Clone, Debug, Archive, Serialize, Deserialize)]
-pub(crate) struct Late {
+pub(crate) struct LateBatchState {
     holder: Option<Holder>,
     /// The sequence of the command that ended the session.
     ended: u64,
@@ -43,24 +43,24 @@ pub(crate) struct Late {
 }
 
 #[derive(Archive, Serialize, Deserialize)]
-struct Ended {
+struct EndedSession {
     delegation_state: DelegationState,
-    late: Late,
+    late: LateBatchState,
 }
 
-impl Late {
+impl LateBatchState {
     /// The inode that the client means by this number.
     pub(crate) fn inode(&self, known_as: InodeId) -> InodeId {
         self.replaced.iter().find(|(old, _)| *old == known_as).map_or(known_as, |(_, new)| *new)
     }
 
     /// Whether another client has changed an inode since the session ended.
-    pub(crate) fn is_changed(&self, n: &Inode) -> bool {
+    pub(crate) fn was_changed_since_end(&self, n: &Inode) -> bool {
         n.last.changed > self.ended
     }
 
     /// Whether another client has changed an inode, opened it for writing, or locked it since.
-    pub(crate) fn is_used(&self, n: &Inode) -> bool {
+    pub(crate) fn was_used_since_end(&self, n: &Inode) -> bool {
         n.last.used > self.ended
     }
 }
@@ -69,15 +69,15 @@ fn changes_of(batch: &Batch) -> impl Iterator<Item = &[Change]> {
     batch.by_directory().filter(|changes| changes[0].act != Act::Return)
 }
 
-fn names(changes: &[Change]) -> u64 {
+fn count_creates(changes: &[Change]) -> u64 {
     changes.iter().filter(|c| matches!(c.act, Act::Make { .. })).count() as u64
 }
 
-fn weight(changes: &[Change]) -> u64 {
+fn total_inline_weight(changes: &[Change]) -> u64 {
     changes
         .iter()
         .filter_map(Change::inline_data)
-        .map(|inline_data| weight_of(inline_data.0.len()))
+        .map(|inline_data| inline_data_weight(inline_data.0.len()))
         .sum()
 }
 
@@ -91,22 +91,24 @@ impl Reader<'_> {
             .filter_map(Change::inline_data)
             .map(|inline_data| inline_data.0.len() as u64)
             .sum();
-        self.check_quota(dir, names(changes), bytes) != Err(FsError::QuotaExceeded)
+        self.check_quota(dir, count_creates(changes), bytes) != Err(FsError::QuotaExceeded)
             && (!of.is_of_token()
-                || self.has_space_for_late_inline_data(weight(changes), dir) == Ok(true))
+                || self.has_space_for_late_inline_data(total_inline_weight(changes), dir)
+                    == Ok(true))
     }
 
     /// The record of a late batch's session, if `sender` has the same token.
     /// `Again` while that session still lives in this metadata shard.
-    fn ended(&self, sender: SessionId, batch: &Batch) -> FsResult<Option<Ended>> {
+    fn ended_session_of(&self, sender: SessionId, batch: &Batch) -> FsResult<Option<EndedSession>> {
         let own = self.holder_of(sender)?.map(|h| h.principal);
         let is_own = |holder: Option<Holder>| holder.map(|h| h.principal) == own;
         if self.session(batch.session)?.is_some_and(|s| is_own(s.holder)) {
             return Err(crate::again("the session of the batch is about to end"));
         }
-        let record = self.0.get(&key(ENDED, &[&be(batch.session.0)]));
-        let decode =
-            |bytes: Vec<u8>| codec::decode::<Ended>(&bytes).map_err(|_| corrupt("ended session"));
+        let record = self.0.get(&key(ENDED_SESSION_TABLE, &[&be(batch.session.0)]));
+        let decode = |bytes: Vec<u8>| {
+            codec::decode::<EndedSession>(&bytes).map_err(|_| corrupt("ended session"))
+        };
         Ok(record
             .map(decode)
             .transpose()?
@@ -114,7 +116,12 @@ impl Reader<'_> {
     }
 
     /// A directory, if the ended session may have had its delegation, and it can take names.
-    fn late_dir(&self, of: SessionId, ended: &Ended, id: InodeId) -> FsResult<Option<Loaded>> {
+    fn dir_for_late_batch(
+        &self,
+        of: SessionId,
+        ended: &EndedSession,
+        id: InodeId,
+    ) -> FsResult<Option<LoadedInode>> {
         let (Ok(n), volumes @ [_, ..]) = (self.dir_inode(id), &ended.delegation_state.volumes[..])
         else {
             return Ok(None);
@@ -135,17 +142,19 @@ impl Reader<'_> {
     /// The delegated directories that must be returned before a late batch is applied. `None`: the
     /// batch changes nothing. `Again` or `ShuttingDown` if the batch waits for something else.
     pub fn awaited_by(&self, sender: SessionId, batch: &Batch) -> FsResult<Option<Vec<InodeId>>> {
-        let is_new = |ended: &Ended| batch.number > ended.delegation_state.batch;
-        let Some(ended) = self.ended(sender, batch)?.filter(is_new) else { return Ok(None) };
+        let is_new = |ended: &EndedSession| batch.number > ended.delegation_state.batch;
+        let Some(ended) = self.ended_session_of(sender, batch)?.filter(is_new) else {
+            return Ok(None);
+        };
         self.refuse_in_shutdown()?;
         let (mut dirs, mut made) = (Vec::new(), 0);
         for changes in changes_of(batch) {
-            made += names(changes);
-            if let Some(dir) = self.late_dir(batch.session, &ended, changes[0].dir)? {
+            made += count_creates(changes);
+            if let Some(dir) = self.dir_for_late_batch(batch.session, &ended, changes[0].dir)? {
                 self.check_unreserved(dir.volume, made)?;
             }
             for id in changes.iter().map(|change| change.inode).chain([changes[0].dir]) {
-                if let Some(dir) = self.late_dir(batch.session, &ended, id)? {
+                if let Some(dir) = self.dir_for_late_batch(batch.session, &ended, id)? {
                     dirs.extend(self.delegate_of(&dir)?.map(|_| id));
                 }
             }
@@ -173,30 +182,31 @@ impl Ctx<'_> {
             return Ok(());
         }
         let user = be(s.holder.map_or(UserId::OPERATOR, |holder| holder.user).0.into());
-        let counter = key(ENDED_SLOT, &[&user]);
+        let counter = key(ENDED_SESSION_RING_TABLE, &[&user]);
         let count = self.kv.get(&counter).map_or(Ok(0), |bytes| u64_at(&bytes, 0))?;
         self.kv.put(&counter, &be(count + 1));
-        let slot = key(ENDED_SLOT, &[&user, &be(count % ENDED_MAX)]);
+        let slot =
+            key(ENDED_SESSION_RING_TABLE, &[&user, &be(count % ENDED_SESSIONS_PER_USER_MAX)]);
         if let Some(oldest) = self.kv.get(&slot) {
-            self.kv.delete(&key(ENDED, &[&oldest]));
+            self.kv.delete(&key(ENDED_SESSION_TABLE, &[&oldest]));
         }
         self.kv.put(&slot, &be(id.0));
-        let late = Late {
+        let late = LateBatchState {
             holder: s.holder,
             ended: self.sequence,
             is_aborted: false,
             dropped_in: None,
             replaced: Vec::new(),
         };
-        let mut ended = Ended { delegation_state: s.delegation_state, late };
+        let mut ended = EndedSession { delegation_state: s.delegation_state, late };
         ended.delegation_state.recall();
-        self.kv.put(&key(ENDED, &[&be(id.0)]), &codec::encode(&ended));
+        self.kv.put(&key(ENDED_SESSION_TABLE, &[&be(id.0)]), &codec::encode(&ended));
         Ok(())
     }
 
     pub(crate) fn late_batch(&mut self, sender: SessionId, batch: &Batch) -> FsResult<Applied> {
         let (of, mut applied) = (batch.session, Applied::default());
-        let Some(mut ended) = self.read().ended(sender, batch)? else {
+        let Some(mut ended) = self.read().ended_session_of(sender, batch)? else {
             applied.dropped_in.extend(changes_of(batch).map(|changes| changes[0].dir));
             return Ok(Applied { is_lost: true, ..applied });
         };
@@ -212,7 +222,7 @@ impl Ctx<'_> {
         }
         self.made_at = ended.late.ended;
         for changes in changes_of(batch) {
-            let dir = self.read().late_dir(of, &ended, changes[0].dir)?;
+            let dir = self.read().dir_for_late_batch(of, &ended, changes[0].dir)?;
             let dir = dir.filter(|dir| {
                 !ended.late.is_aborted && self.read().has_capacity_for(of, dir, changes)
             });
@@ -234,7 +244,7 @@ impl Ctx<'_> {
         }
         (ended.late.dropped_in, applied.is_lost) =
             (applied.dropped_in.first().copied(), ended.late.is_aborted);
-        self.kv.put(&key(ENDED, &[&be(of.0)]), &codec::encode(&ended));
+        self.kv.put(&key(ENDED_SESSION_TABLE, &[&be(of.0)]), &codec::encode(&ended));
         Ok(applied)
     }
 
@@ -243,13 +253,13 @@ impl Ctx<'_> {
     /// the new file gets a conflict name.
     pub(crate) fn new_file_for_inline_data(
         &mut self,
-        late: &mut Late,
+        late: &mut LateBatchState,
         old: &Inode,
-    ) -> FsResult<Option<Loaded>> {
-        if old.kind != FileKind::File || late.replaced.len() >= REPLACED_MAX {
+    ) -> FsResult<Option<LoadedInode>> {
+        if old.kind != FileKind::File || late.replaced.len() >= REPLACED_FILES_MAX {
             return Ok(None);
         }
-        let is_unchanged = old.is_untouched() && !late.is_used(old);
+        let is_unchanged = old.is_never_written() && !late.was_used_since_end(old);
         let name = match is_unchanged {
             true => old.name.clone(),
             false => self.conflict_name(old.parent, &old.name, old.id)?,

@@ -69,7 +69,7 @@ fn first_conflict<'h>(
 
 /// A range as programs see it: joined with the adjacent ones of the same owner and kind, which were
 /// locked through other open files.
-fn joined(held: &[LockedRange], mut range: LockedRange) -> LockedRange {
+fn merge_adjacent_ranges(held: &[LockedRange], mut range: LockedRange) -> LockedRange {
     let LockedRange { session, owner, exclusive, .. } = range;
     let alike = held.iter().filter(|h| h.is_of(session, owner) && h.exclusive == exclusive);
     for h in alike.clone() {
@@ -87,7 +87,7 @@ fn joined(held: &[LockedRange], mut range: LockedRange) -> LockedRange {
 
 /// Applies `lock` to a file's locks. They stay sorted. Adjacent ranges of an owner are joined if
 /// they were locked through the same open file.
-fn change(held: &mut Vec<LockedRange>, session: SessionId, file: u64, lock: &Lock) {
+fn apply_lock_request(held: &mut Vec<LockedRange>, session: SessionId, file: u64, lock: &Lock) {
     let (own, mut rest): (Vec<LockedRange>, Vec<LockedRange>) =
         held.iter().partition(|h| h.is_of(session, lock.owner));
     let mut after = Vec::with_capacity(own.len() + 2);
@@ -127,7 +127,7 @@ fn change(held: &mut Vec<LockedRange>, session: SessionId, file: u64, lock: &Loc
 
 impl Reader<'_> {
     pub(crate) fn locks(&self, inode: InodeId) -> FsResult<Vec<LockedRange>> {
-        match self.0.get(&key(LOCK, &[&be(inode.0)])) {
+        match self.0.get(&key(LOCK_TABLE, &[&be(inode.0)])) {
             None => Ok(Vec::new()),
             Some(bytes) => codec::decode(&bytes).map_err(|_| corrupt("locks")),
         }
@@ -135,11 +135,11 @@ impl Reader<'_> {
 
     /// Whether a session has locks on a file.
     pub(crate) fn has_locks(&self, session: SessionId, inode: InodeId) -> bool {
-        self.0.get(&key(SESSION_LOCK, &[&be(session.0), &be(inode.0)])).is_some()
+        self.0.get(&key(SESSION_LOCK_TABLE, &[&be(session.0), &be(inode.0)])).is_some()
     }
 
     /// Returns `Again` if another session has claimed the end of the file (R71).
-    pub(crate) fn check_end(&self, session: SessionId, inode: InodeId) -> FsResult<()> {
+    pub(crate) fn check_append_lock(&self, session: SessionId, inode: InodeId) -> FsResult<()> {
         match first_conflict(&self.locks(inode)?, session, &end(LockMode::Exclusive)) {
             Some(_) => Err(crate::again(crate::why::LOCKED)),
             None => Ok(()),
@@ -165,13 +165,15 @@ impl Reader<'_> {
         lock: &Lock,
     ) -> FsResult<Option<Locked>> {
         let held = self.locks(inode)?;
-        Ok(first_conflict(&held, session, lock).map(|h| joined(&held, *h)).map(|h| Locked {
-            start: h.start,
-            end: h.end,
-            exclusive: h.exclusive,
-            // A process id of another machine means nothing to the caller.
-            pid: if h.session == session { h.pid } else { 0 },
-        }))
+        Ok(first_conflict(&held, session, lock).map(|h| merge_adjacent_ranges(&held, *h)).map(
+            |h| Locked {
+                start: h.start,
+                end: h.end,
+                exclusive: h.exclusive,
+                // A process id of another machine means nothing to the caller.
+                pid: if h.session == session { h.pid } else { 0 },
+            },
+        ))
     }
 }
 
@@ -199,7 +201,7 @@ impl Ctx<'_> {
             });
         }
         let before = held.len();
-        change(&mut held, session, file, lock);
+        apply_lock_request(&mut held, session, file, lock);
         // An unlock in the middle of a range makes two of it.
         let adds = lock.mode != LockMode::Unlock || held.len() > before;
         let is_bounded = adds && lock.owner != END_OWNER;
@@ -233,7 +235,7 @@ impl Ctx<'_> {
         held: &[LockedRange],
     ) -> FsResult<()> {
         self.put_locks(inode, held)?;
-        let place = key(SESSION_LOCK, &[&be(session.0), &be(inode.0)]);
+        let place = key(SESSION_LOCK_TABLE, &[&be(session.0), &be(inode.0)]);
         match held.iter().any(|h| h.session == session) {
             true => self.kv.put(&place, &[]),
             false => self.kv.delete(&place),
@@ -248,7 +250,7 @@ impl Ctx<'_> {
         inode: InodeId,
         handle: Option<HandleId>,
     ) -> FsResult<OpOutcome> {
-        self.read().check_end(session, inode)?;
+        self.read().check_append_lock(session, inode)?;
         if let Some(handle) = handle {
             self.read().check_handle_here(session, handle)?;
             if self.read().handle(session, handle)?.is_none_or(|h| h.inode != inode) {
@@ -273,7 +275,7 @@ impl Ctx<'_> {
         for (session, added) in added.into_iter().filter(|(_, added)| *added != 0) {
             self.update_session(session, |s| s.locks = s.locks.saturating_add_signed(added))?;
         }
-        let place = key(LOCK, &[&be(inode.0)]);
+        let place = key(LOCK_TABLE, &[&be(inode.0)]);
         match held.is_empty() {
             true => self.kv.delete(&place),
             false => self.kv.put(&place, &codec::encode(&held.to_vec())),
@@ -283,7 +285,7 @@ impl Ctx<'_> {
 
     /// Ends a session's locks on a file.
     pub(crate) fn drop_locks(&mut self, session: SessionId, inode: InodeId) -> FsResult<()> {
-        self.kv.delete(&key(SESSION_LOCK, &[&be(session.0), &be(inode.0)]));
+        self.kv.delete(&key(SESSION_LOCK_TABLE, &[&be(session.0), &be(inode.0)]));
         let mut held = self.read().locks(inode)?;
         held.retain(|h| h.session != session);
         self.put_locks(inode, &held)
@@ -341,7 +343,7 @@ mod tests {
                     continue;
                 }
                 let file = rng.random_range(1..3);
-                change(&mut held, SessionId(session), file, &lock);
+                apply_lock_request(&mut held, SessionId(session), file, &lock);
                 for byte in covered {
                     byte.retain(|(s, o, _)| (*s, *o) != (session, owner));
                     if mode != LockMode::Unlock {
@@ -360,7 +362,7 @@ mod tests {
                 let most = 4 * (BYTES + 1);
                 assert!(held.len() <= most && held.is_sorted(), "seed {seed}: {held:?}");
                 let is_joined = held.iter().all(|a| {
-                    let a = joined(&held, *a);
+                    let a = merge_adjacent_ranges(&held, *a);
                     let next = |b: &&LockedRange| {
                         a.end.checked_add(1) == Some(b.start)
                             || b.end.checked_add(1) == Some(a.start)

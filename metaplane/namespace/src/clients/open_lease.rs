@@ -26,30 +26,30 @@ impl Inode {
 impl Reader<'_> {
     /// Whether a session may get open leases.
     pub fn may_have_open_leases(&self, session: SessionId) -> bool {
-        self.0.get(&key(OPEN_LEASE_SESSION, &[&be(session.0)])).is_some()
+        self.0.get(&key(OPEN_LEASE_SESSION_TABLE, &[&be(session.0)])).is_some()
     }
 
     /// Sessions that may have open leases.
     pub fn open_lease_sessions(&self) -> FsResult<Vec<SessionId>> {
-        let all = self.scan_prefix(&[OPEN_LEASE_SESSION], None, usize::MAX);
+        let all = self.scan_prefix(&[OPEN_LEASE_SESSION_TABLE], None, usize::MAX);
         all.into_iter().map(|(k, _)| Ok(SessionId(u64_at(&k, 1)?))).collect()
     }
 
     /// Unlinked files that are kept for possible open leases: up to `limit` of them, after `after`.
     pub fn lingering(&self, after: Option<InodeId>, limit: usize) -> FsResult<Vec<InodeId>> {
-        let from = after.map(|last| key(LINGERING, &[&be(last.0), &[0]]));
-        let some = self.scan_prefix(&[LINGERING], from.as_deref(), limit);
+        let from = after.map(|last| key(UNLINKED_LEASED_TABLE, &[&be(last.0), &[0]]));
+        let some = self.scan_prefix(&[UNLINKED_LEASED_TABLE], from.as_deref(), limit);
         some.into_iter().map(|(k, _)| Ok(InodeId(u64_at(&k, 1)?))).collect()
     }
 
     pub(crate) fn is_lingering(&self, inode: InodeId) -> bool {
-        self.0.get(&key(LINGERING, &[&be(inode.0)])).is_some()
+        self.0.get(&key(UNLINKED_LEASED_TABLE, &[&be(inode.0)])).is_some()
     }
 
     /// Sessions that have unlinked files open whose objects are still in the bucket.
     pub fn holders_of_unlinked(&self) -> FsResult<Vec<SessionId>> {
         let mut holders = BTreeSet::new();
-        self.each_unlinked(OPEN, |n, holder| {
+        self.for_each_unlinked_file(INODE_HANDLE_TABLE, |n, holder| {
             if n.layout.backing.is_some() {
                 holders.insert(SessionId(u64_at(holder, 0)?));
             }
@@ -62,8 +62,8 @@ impl Reader<'_> {
     /// old names.
     pub fn unlinked_at_old_keys(&self) -> FsResult<BTreeMap<InodeId, String>> {
         let mut found = BTreeMap::new();
-        for table in [OPEN, LINGERING] {
-            self.each_unlinked(table, |n, _| {
+        for table in [INODE_HANDLE_TABLE, UNLINKED_LEASED_TABLE] {
+            self.for_each_unlinked_file(table, |n, _| {
                 found.extend(n.old_key().map(|key| (n.id, key.to_owned())));
                 Ok(())
             })?;
@@ -77,7 +77,7 @@ impl Reader<'_> {
     }
 
     /// Visits the rows of unlinked files in a table whose keys begin with an inode.
-    fn each_unlinked(
+    fn for_each_unlinked_file(
         &self,
         table: u8,
         mut visit: impl FnMut(&Inode, &[u8]) -> FsResult<()>,
@@ -126,31 +126,31 @@ impl Ctx<'_> {
         if self.read().session(session)?.is_none() {
             return Err(FsError::SessionExpired);
         }
-        self.kv.put(&key(OPEN_LEASE_SESSION, &[&be(session.0)]), &[]);
+        self.kv.put(&key(OPEN_LEASE_SESSION_TABLE, &[&be(session.0)]), &[]);
         Ok(())
     }
 
     /// Notes that a file lost its last name. `true`: it may still be open, so it stays.
     pub(crate) fn keep_if_maybe_open(&mut self, inode: InodeId) -> FsResult<bool> {
         let r = self.read();
-        if !r.any_with_prefix(&[OPEN_LEASE_SESSION]) && r.earlier_shards(inode)?.is_empty() {
+        if !r.any_with_prefix(&[OPEN_LEASE_SESSION_TABLE]) && r.earlier_shards(inode)?.is_empty() {
             return Ok(r.is_open(inode));
         }
-        self.kv.put(&key(LINGERING, &[&be(inode.0)]), &[]);
+        self.kv.put(&key(UNLINKED_LEASED_TABLE, &[&be(inode.0)]), &[]);
         Ok(true)
     }
 
     /// Deletes these unlinked files, on which no session has an open lease, unless they have
     /// handles.
-    pub(crate) fn reap(&mut self, inodes: &[InodeId]) -> FsResult<()> {
+    pub(crate) fn delete_unlinked_files(&mut self, inodes: &[InodeId]) -> FsResult<()> {
         for &inode in inodes {
-            let place = key(LINGERING, &[&be(inode.0)]);
+            let place = key(UNLINKED_LEASED_TABLE, &[&be(inode.0)]);
             if self.kv.get(&place).is_none() {
                 continue;
             }
             self.kv.delete(&place);
             match self.read().find_inode(inode)? {
-                Some(n) if !self.read().may_stay_unnamed(&n) => self.remove_inode(n)?,
+                Some(n) if !self.read().is_still_referenced(&n) => self.remove_inode(n)?,
                 _ => {}
             }
         }

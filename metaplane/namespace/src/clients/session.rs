@@ -15,10 +15,10 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::BTreeSet;
 
 /// Up to this many remembered replies are deleted by single lookups; more need a scan.
-const FORGET_SINGLY_MAX: u64 = 8;
+const REPLIES_DELETED_WITHOUT_SCAN_MAX: u64 = 8;
 
 /// Handles that are closed at a time.
-const END_STEP: usize = 1_024;
+const HANDLES_CLOSED_PER_STEP: usize = 1_024;
 
 /// The numbers of a session's records in the state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl Session {
 }
 
 /// Shortens a label and removes its control characters, so that it is safe to show in a terminal.
-fn shown(label: &str) -> String {
+fn sanitize_label(label: &str) -> String {
     label[..label.floor_char_boundary(LABEL_BYTES_MAX)].replace(char::is_control, "?")
 }
 
@@ -53,10 +53,10 @@ impl Reader<'_> {
         if let Some(known) = memo.and_then(|m| m.session(id)) {
             return Ok(Some(known));
         }
-        let Some(bytes) = self.0.get(&key(SESSION, &[&be(id.0)])) else { return Ok(None) };
+        let Some(bytes) = self.0.get(&key(SESSION_TABLE, &[&be(id.0)])) else { return Ok(None) };
         let session: Session = codec::decode(&bytes).map_err(|_| corrupt("session"))?;
         if let Some(memo) = memo {
-            memo.keep_session(id, session.clone());
+            memo.cache_session(id, session.clone());
         }
         Ok(Some(session))
     }
@@ -77,7 +77,7 @@ impl Reader<'_> {
     }
 
     pub(crate) fn all_sessions(&self) -> FsResult<Vec<(SessionId, Session)>> {
-        let all = self.scan_prefix(&[SESSION], None, SESSIONS_MAX as usize);
+        let all = self.scan_prefix(&[SESSION_TABLE], None, SESSIONS_MAX as usize);
         let session = |v: &[u8]| codec::decode(v).map_err(|_| corrupt("session"));
         all.iter().map(|(k, v)| Ok((SessionId(u64_at(k, 1)?), session(v)?))).collect()
     }
@@ -127,7 +127,7 @@ impl Reader<'_> {
     }
 
     /// Whether a session has an inode open that is on its way to another metadata shard.
-    fn has_moving(&self, handles: &[u8]) -> FsResult<bool> {
+    fn has_open_inode_in_transfer(&self, handles: &[u8]) -> FsResult<bool> {
         for (k, _) in self.scan_prefix(handles, None, usize::MAX) {
             if self.check_not_moving(InodeId(u64_at(&k, 9)?)).is_err() {
                 return Ok(true);
@@ -143,7 +143,7 @@ impl Reader<'_> {
         session: SessionId,
         sequence: Sequence,
     ) -> FsResult<Option<FsResult<OpOutcome>>> {
-        match self.0.get(&key(REPLY, &[&be(session.0), &be(sequence.0)])) {
+        match self.0.get(&key(REPLY_TABLE, &[&be(session.0), &be(sequence.0)])) {
             None => Ok(None),
             Some(b) => Ok(Some(codec::decode(&b).map_err(|_| corrupt("reply"))?)),
         }
@@ -152,9 +152,9 @@ impl Reader<'_> {
 
 impl Ctx<'_> {
     fn put_session(&mut self, id: SessionId, s: &Session) {
-        self.kv.put(&key(SESSION, &[&be(id.0)]), &codec::encode(s));
+        self.kv.put(&key(SESSION_TABLE, &[&be(id.0)]), &codec::encode(s));
         if let Some(memo) = self.kv.memo() {
-            memo.keep_session(id, s.clone());
+            memo.cache_session(id, s.clone());
         }
     }
 
@@ -178,14 +178,14 @@ impl Ctx<'_> {
         label: &str,
         holder: Option<Holder>,
     ) -> FsResult<SessionId> {
-        let client_key = key(CLIENT, &[&client.to_be_bytes()]);
+        let client_key = key(CLIENT_SESSION_TABLE, &[&client.to_be_bytes()]);
         if let Some(v) = self.kv.get(&client_key) {
             let id = SessionId(u64_at(&v, 0)?);
             let principal = |holder: Option<Holder>| holder.map(|h| h.principal);
             if principal(self.read().holder_of(id)?) != principal(holder) {
                 return Err(FsError::Denied("this client has a session of another token".into()));
             }
-            self.update_session(id, |s| s.label = shown(label))?;
+            self.update_session(id, |s| s.label = sanitize_label(label))?;
             return Ok(id);
         }
         if self.read().counter(Counter::ShuttingDown)? != 0 {
@@ -210,7 +210,7 @@ impl Ctx<'_> {
     ) -> FsResult<()> {
         let session = Session {
             client,
-            label: shown(label),
+            label: sanitize_label(label),
             holder,
             answered_below: Sequence(0),
             replies: 0,
@@ -219,7 +219,7 @@ impl Ctx<'_> {
             delegation_state: DelegationState::default(),
         };
         self.put_session(id, &session);
-        self.kv.put(&key(CLIENT, &[&client.to_be_bytes()]), &be(id.0));
+        self.kv.put(&key(CLIENT_SESSION_TABLE, &[&client.to_be_bytes()]), &be(id.0));
         self.kv.add(Counter::Sessions, 1)?;
         Ok(())
     }
@@ -263,7 +263,7 @@ impl Ctx<'_> {
         let reply = op(self);
         let is_final = !matches!(reply, Err(FsError::Again { .. } | FsError::ShuttingDown));
         if is_final {
-            let place = key(REPLY, &[&be(session.0), &be(sequence.0)]);
+            let place = key(REPLY_TABLE, &[&be(session.0), &be(sequence.0)]);
             self.kv.put_new(&place, &codec::encode(&reply));
         }
         if is_final || has_moved {
@@ -280,17 +280,17 @@ impl Ctx<'_> {
         if s.replies == 0 {
             return 0;
         }
-        let place = |sequence: Sequence| key(REPLY, &[&be(id.0), &be(sequence.0)]);
+        let place = |sequence: Sequence| key(REPLY_TABLE, &[&be(id.0), &be(sequence.0)]);
         // Usually the last one or a few: that needs no scan.
-        let forgotten: Vec<Vec<u8>> = if answered_below.0 - s.answered_below.0 <= FORGET_SINGLY_MAX
-        {
-            let few = (s.answered_below.0..answered_below.0).map(|n| place(Sequence(n)));
-            few.filter(|k| self.kv.get(k).is_some()).collect()
-        } else {
-            let (start, end) = (place(s.answered_below), place(answered_below));
-            let page = self.kv.scan(&start, &end, REPLIES_PER_SESSION_MAX as usize + 1, false);
-            page.into_iter().map(|(k, _)| k).collect()
-        };
+        let forgotten: Vec<Vec<u8>> =
+            if answered_below.0 - s.answered_below.0 <= REPLIES_DELETED_WITHOUT_SCAN_MAX {
+                let few = (s.answered_below.0..answered_below.0).map(|n| place(Sequence(n)));
+                few.filter(|k| self.kv.get(k).is_some()).collect()
+            } else {
+                let (start, end) = (place(s.answered_below), place(answered_below));
+                let page = self.kv.scan(&start, &end, REPLIES_PER_SESSION_MAX as usize + 1, false);
+                page.into_iter().map(|(k, _)| k).collect()
+            };
         for k in &forgotten {
             self.kv.delete(k);
         }
@@ -300,17 +300,19 @@ impl Ctx<'_> {
     pub(crate) fn end_sessions(&mut self, ids: &[SessionId]) -> FsResult<()> {
         for &id in ids {
             let Some(s) = self.read().session(id)? else { continue };
-            let prefix = key(SESSION_HANDLE, &[&be(id.0)]);
-            if self.read().any_with_prefix(&[PREPARED]) && self.read().has_moving(&prefix)? {
+            let prefix = key(SESSION_HANDLE_TABLE, &[&be(id.0)]);
+            if self.read().any_with_prefix(&[PREPARED_TX_TABLE])
+                && self.read().has_open_inode_in_transfer(&prefix)?
+            {
                 // The leader repeats the command.
                 continue;
             }
             // A token's session with many handles ends in several commands, so that other clients
             // are served in between.
-            let is_step = s.holder.is_some() && s.handles as usize > END_STEP;
+            let is_step = s.holder.is_some() && s.handles as usize > HANDLES_CLOSED_PER_STEP;
             let mut written = BTreeSet::new();
             loop {
-                let page = self.read().scan_prefix(&prefix, None, END_STEP);
+                let page = self.read().scan_prefix(&prefix, None, HANDLES_CLOSED_PER_STEP);
                 if page.is_empty() {
                     break;
                 }
@@ -329,12 +331,12 @@ impl Ctx<'_> {
                 }
             }
             for inode in written {
-                self.fence(inode)?;
+                self.fence_generation(inode)?;
             }
             if is_step {
                 continue;
             }
-            let replies = key(REPLY, &[&be(id.0)]);
+            let replies = key(REPLY_TABLE, &[&be(id.0)]);
             loop {
                 let page = self.read().scan_prefix(&replies, None, 1024);
                 if page.is_empty() {
@@ -344,13 +346,14 @@ impl Ctx<'_> {
                     self.kv.delete(&k);
                 }
             }
-            for (k, _) in self.read().scan_prefix(&key(GONE_HANDLE, &[&be(id.0)]), None, usize::MAX)
+            for (k, _) in
+                self.read().scan_prefix(&key(MOVED_HANDLE_TABLE, &[&be(id.0)]), None, usize::MAX)
             {
                 self.kv.delete(&k);
             }
-            self.kv.delete(&key(CLIENT, &[&s.client.to_be_bytes()]));
-            self.kv.delete(&key(OPEN_LEASE_SESSION, &[&be(id.0)]));
-            self.kv.delete(&key(SESSION, &[&be(id.0)]));
+            self.kv.delete(&key(CLIENT_SESSION_TABLE, &[&s.client.to_be_bytes()]));
+            self.kv.delete(&key(OPEN_LEASE_SESSION_TABLE, &[&be(id.0)]));
+            self.kv.delete(&key(SESSION_TABLE, &[&be(id.0)]));
             self.kv.add(Counter::Sessions, -1)?;
             self.kv.add(Counter::SessionsEnded, s.holder.is_some().into())?;
             self.accounts().reserve(&s.delegation_state.reservation(id), &Default::default())?;
@@ -360,7 +363,7 @@ impl Ctx<'_> {
     }
 
     /// Ends the generation that a dead client may still write to. The seal reports its size.
-    pub(crate) fn fence(&mut self, inode: InodeId) -> FsResult<()> {
+    pub(crate) fn fence_generation(&mut self, inode: InodeId) -> FsResult<()> {
         let Some(mut n) = self.read().find_inode(inode)? else { return Ok(()) };
         if let Phase::Sealing(f) = &mut n.phase {
             // The running seal ends the generation, too.
@@ -375,18 +378,18 @@ impl Ctx<'_> {
         n.generation = generation.next();
         let alloc_limit = n.alloc_limit;
         self.save(n)?;
-        self.notify(Notice::Fence { inode, generation, alloc_limit })
+        self.queue_primary_notice(Notice::Fence { inode, generation, alloc_limit })
     }
 
     /// Takes the results of fences: the sizes that the dead clients wrote.
-    pub(crate) fn fenced(&mut self, seals: &[SealedInode]) -> FsResult<()> {
+    pub(crate) fn apply_fence_results(&mut self, seals: &[SealedInode]) -> FsResult<()> {
         for s in seals {
             let Some(mut n) = self.read().find_inode(s.inode)? else { continue };
             let before = n.size;
-            n.merge_end(s.generation, s.high_water);
+            n.merge_end_offset(s.generation, s.high_water);
             if n.size != before {
                 n.mtime = self.now;
-                n.changed(self.now);
+                n.record_attr_change(self.now);
             }
             let pins_go = match &n.phase {
                 Phase::Sealing(f) | Phase::Flushing(f) => f.generation > s.generation,
@@ -395,7 +398,7 @@ impl Ctx<'_> {
             let alloc_limit = n.alloc_limit;
             self.save(n)?;
             if pins_go && s.generation > Generation(0) {
-                self.notify(Notice::FlushAborted {
+                self.queue_primary_notice(Notice::FlushAborted {
                     inode: s.inode,
                     generation: s.generation,
                     alloc_limit,

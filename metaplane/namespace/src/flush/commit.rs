@@ -1,9 +1,9 @@
 //! Results of stores (PROTOCOL §3, §8–9). An inode becomes clean only when S3 confirmed the object
 //! that has exactly its generation, at the key of its path (I3).
 
-use crate::bucket::key_state::{Expected, KeyState};
+use crate::bucket::key_state::{ExpectedObject, KeyState};
 use crate::state::dirtiness::{Flush, Phase};
-use crate::state::inode::Loaded;
+use crate::state::inode::LoadedInode;
 use crate::state::tables::Ctx;
 use ebb_dataplane_protocol::{Backing, InodeId, LayoutVersion};
 use ebb_metaplane_protocol::FsResult;
@@ -12,7 +12,7 @@ use ebb_metaplane_protocol::flush::{Adopt, AttemptResult, FlushOutcome, Notice};
 impl Ctx<'_> {
     pub(crate) fn flush_commit(&mut self, outcomes: &[FlushOutcome]) -> FsResult<()> {
         for o in outcomes {
-            self.settle(o.nonce, &o.result)?;
+            self.apply_s3_result(o.nonce, &o.result)?;
         }
         Ok(())
     }
@@ -26,7 +26,7 @@ impl Ctx<'_> {
         s3_key: &str,
         mut state: KeyState,
         result: &AttemptResult,
-        may_be_hit: bool,
+        may_be_overwritten: bool,
     ) -> FsResult<()> {
         let flush = match self.read().find_inode(inode)? {
             Some(n) => match &n.phase {
@@ -37,27 +37,30 @@ impl Ctx<'_> {
         };
         match result {
             AttemptResult::Stored { etag, length } => {
-                state.expected = Expected::Etag(etag.clone());
+                state.expected = ExpectedObject::Etag(etag.clone());
                 self.put_key(s3_key, &state)?;
                 match flush {
                     // A lost request may still overwrite the object: keep the data (R33).
-                    flush if may_be_hit => self.try_again(flush),
+                    flush if may_be_overwritten => self.requeue_flush(flush),
                     Some((f, n)) => self.commit(n, f, etag, *length),
                     None => Ok(()),
                 }
             }
             AttemptResult::Missing | AttemptResult::Deleted => {
-                state.expected = Expected::Absent;
+                state.expected = ExpectedObject::Absent;
                 self.put_key(s3_key, &state)?;
-                self.try_again(flush)
+                self.requeue_flush(flush)
             }
             AttemptResult::Foreign(object) => {
                 // Only we use temporary keys: overwrite what is there. A marker belongs to the
                 // directory with all its metadata, even if another tool wrote it.
                 let marker = s3_key.ends_with('/');
                 let overwrite = marker || s3_key.starts_with(".ebb/");
-                state.expected =
-                    if overwrite { Expected::Etag(object.etag.clone()) } else { Expected::Absent };
+                state.expected = if overwrite {
+                    ExpectedObject::Etag(object.etag.clone())
+                } else {
+                    ExpectedObject::Absent
+                };
                 self.put_key(s3_key, &state)?;
                 let named = flush.is_some();
                 // The flush only changed attributes, over a base at this key. No bytes of ours need
@@ -71,44 +74,44 @@ impl Ctx<'_> {
                         object: Some(object.clone()),
                     })
                 });
-                self.try_again(flush)?;
+                self.requeue_flush(flush)?;
                 if marker && named {
-                    return self.take_marker(inode, s3_key, &object.etag);
+                    return self.adopt_foreign_dir_marker(inode, s3_key, &object.etag);
                 }
                 if overwrite {
                     return Ok(());
                 }
                 if let Some(change) = outside
-                    && self.adopt(&change)?
+                    && self.apply_outside_change(&change)?
                 {
                     return Ok(());
                 }
                 if named {
-                    self.conflict(inode, s3_key, object)
+                    self.resolve_key_conflict(inode, s3_key, object)
                 } else {
-                    self.adopt_at_key(s3_key, object)
+                    self.import_foreign_object(s3_key, object)
                 }
             }
             AttemptResult::LeftOver(found) => {
                 self.put_key(s3_key, &state)?;
-                self.try_again(flush)?;
+                self.requeue_flush(flush)?;
                 self.record_late_object(s3_key, found)
             }
             AttemptResult::Failed(_) | AttemptResult::Ambiguous => {
                 self.put_key(s3_key, &state)?;
-                self.try_again(flush)
+                self.requeue_flush(flush)
             }
         }
     }
 
-    fn try_again(&mut self, flush: Option<(Flush, Loaded)>) -> FsResult<()> {
+    fn requeue_flush(&mut self, flush: Option<(Flush, LoadedInode)>) -> FsResult<()> {
         match flush {
             Some((f, mut n)) => {
                 // The store may still land, with a link tag that the other names don't have. So
                 // another one must follow, even if the next seal finds no data.
                 let is_stored = n.meta_version == n.stored_meta;
                 n.meta_version += u64::from(n.has_links() && is_stored && !f.copies_base);
-                self.give_up(n, f)
+                self.abort_flush(n, f)
             }
             None => Ok(()),
         }
@@ -116,7 +119,7 @@ impl Ctx<'_> {
 
     /// Takes a marker that another program wrote where a directory's marker was to be stored. The
     /// next marker is a copy of it.
-    fn take_marker(&mut self, dir: InodeId, s3_key: &str, etag: &str) -> FsResult<()> {
+    fn adopt_foreign_dir_marker(&mut self, dir: InodeId, s3_key: &str, etag: &str) -> FsResult<()> {
         let mut n = self.read().inode(dir)?;
         let (etag, key) = (etag.to_owned(), s3_key.to_owned());
         let old = n.layout.backing.replace(Backing { key, etag, length: 0, limit: 0 });
@@ -124,7 +127,7 @@ impl Ctx<'_> {
         // Its metadata doesn't have the directory's attributes.
         n.stored_meta = 0;
         if let Some(old) = old.filter(|old| old.key != s3_key) {
-            self.retire(&old.key, dir)?;
+            self.release_key(&old.key, dir)?;
         }
         self.save(n)?;
         self.set_owner(s3_key, dir);
@@ -132,7 +135,7 @@ impl Ctx<'_> {
     }
 
     /// Makes the stored object the inode's backing, and deletes the old object (I6).
-    fn commit(&mut self, mut n: Loaded, f: Flush, etag: &str, length: u64) -> FsResult<()> {
+    fn commit(&mut self, mut n: LoadedInode, f: Flush, etag: &str, length: u64) -> FsResult<()> {
         let old = n.layout.backing.take();
         let old_content = n.layout.content;
         n.layout.inline_bytes = 0;
@@ -148,7 +151,7 @@ impl Ctx<'_> {
         n.stored_meta = f.meta_version;
         n.validated = self.now;
         let settled = n.generation == f.generation
-            && self.read().target_key(&n)?.is_none_or(|k| n.is_settled_at(&k));
+            && self.read().target_key(&n)?.is_none_or(|k| n.matches_object_at(&k));
         n.phase = if settled { Phase::Clean } else { Phase::Dirty };
         n.dirty_since = self.now;
         let (id, file) = (n.id, n.is_file());
@@ -159,12 +162,12 @@ impl Ctx<'_> {
             old_content,
             valid_bytes: limit,
             old_valid_bytes: f.old_valid_bytes,
-            alloc_limit: n.reach(),
+            alloc_limit: n.end_offset_on_nodes(),
         };
         // The old key's state follows from the inode's record: write it before the record changes.
         let moved_from = old.filter(|b| b.key != f.key);
         if let Some(b) = &moved_from {
-            self.retire(&b.key, id)?;
+            self.release_key(&b.key, id)?;
         }
         self.save(n)?;
         self.set_owner(&f.key, id);
@@ -172,7 +175,7 @@ impl Ctx<'_> {
             self.mark_links_dirty(id, since)?;
         }
         if file {
-            self.notify(notice)?;
+            self.queue_primary_notice(notice)?;
         }
         Ok(())
     }

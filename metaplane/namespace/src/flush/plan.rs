@@ -1,11 +1,11 @@
 //! The steps of a flush before its first S3 call (PROTOCOL §3, §9): begin, seal, plan, abort.
 
 use crate::Reader;
-use crate::bucket::dangling::{Form, Intent, base_at};
+use crate::bucket::dangling::{PlannedUpload, UploadForm, base_at};
 use crate::bucket::key_state::{Attempt, Mutation};
 use crate::bucket::lost_base::needs_lost_base;
 use crate::state::dirtiness::{Flush, Phase};
-use crate::state::inode::{Inode, Loaded};
+use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::Ctx;
 use ebb_dataplane_protocol::control::PutCondition;
 use ebb_dataplane_protocol::{FileLayout, InodeId};
@@ -14,7 +14,7 @@ use ebb_metaplane_protocol::xattr::Xattrs;
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult};
 
 /// The content of an object that is about to be stored.
-pub(crate) struct Content {
+pub(crate) struct ObjectContent {
     pub(crate) attr: Attr,
     pub(crate) xattrs: Xattrs,
     /// Where the clean bytes are.
@@ -23,16 +23,16 @@ pub(crate) struct Content {
     pub(crate) target: Option<Vec<u8>>,
     pub(crate) length: u64,
     /// Whether data nodes upload the bytes.
-    pub(crate) from_nodes: bool,
+    pub(crate) is_uploaded_by_nodes: bool,
     /// Whether S3 copies the clean object.
-    pub(crate) copied: bool,
+    pub(crate) is_copied_by_s3: bool,
     /// For a file with several names: the version that all their objects are marked with.
     pub(crate) link: Option<LinkVersion>,
     /// Whether the clean object has headers or metadata of other programs (R76).
     pub(crate) foreign: bool,
 }
 
-impl Content {
+impl ObjectContent {
     pub(crate) fn of(n: &Inode, has_data: bool, xattrs: Xattrs) -> Self {
         let length = match n.kind {
             FileKind::File => n.size,
@@ -44,7 +44,7 @@ impl Content {
         let whole_base =
             n.layout.backing.as_ref().is_some_and(|b| b.length == n.size && b.limit >= b.length);
         let is_long = n.is_file() && n.size > 0;
-        let from_nodes = is_long && (has_data || !whole_base);
+        let is_uploaded_by_nodes = is_long && (has_data || !whole_base);
         let foreign = n.is_foreign() && n.layout.backing.is_some();
         Self {
             attr: n.attr(),
@@ -54,18 +54,18 @@ impl Content {
             layout: n.layout.clone(),
             target: n.kind.is_inline().then(|| n.target.clone()),
             length,
-            from_nodes,
+            is_uploaded_by_nodes,
             // A marker of another program may have content, which a copy keeps.
-            copied: (is_long && !from_nodes) || (n.is_dir() && foreign),
+            is_copied_by_s3: (is_long && !is_uploaded_by_nodes) || (n.is_dir() && foreign),
             foreign,
         }
     }
 }
 
 /// The source for the object of a further name.
-enum Source {
+enum HardLinkSource {
     /// The file's object, or bytes that the leader writes.
-    Stored(Box<Content>),
+    Stored(Box<ObjectContent>),
     /// The file must be stored first.
     Unstored(InodeId),
     /// The file's data was lost with a node: there is nothing to store.
@@ -74,25 +74,25 @@ enum Source {
 
 impl Reader<'_> {
     /// The source for the object of a further name of `file`.
-    fn link_source(&self, file: InodeId) -> FsResult<Source> {
-        let Some(n) = self.find_inode(file)? else { return Ok(Source::Unstored(file)) };
+    fn link_source(&self, file: InodeId) -> FsResult<HardLinkSource> {
+        let Some(n) = self.find_inode(file)? else { return Ok(HardLinkSource::Unstored(file)) };
         if n.lost {
-            return Ok(Source::Lost);
+            return Ok(HardLinkSource::Lost);
         }
-        let mut content = Content::of(&n, false, self.xattrs(&n)?);
-        (content.from_nodes, content.copied) = (false, false);
+        let mut content = ObjectContent::of(&n, false, self.xattrs(&n)?);
+        (content.is_uploaded_by_nodes, content.is_copied_by_s3) = (false, false);
         if n.kind.is_inline() {
-            return Ok(Source::Stored(Box::new(content)));
+            return Ok(HardLinkSource::Stored(Box::new(content)));
         }
         match n.layout.backing.as_ref().filter(|_| !n.base_lost) {
             Some(b) if n.attrs_complete => {
                 // The copy has the file as last stored. Later writes come with the next store.
-                (content.attr.size, content.length, content.copied) =
+                (content.attr.size, content.length, content.is_copied_by_s3) =
                     (b.length, b.length, b.length > 0);
                 content.link = Some(n.link_version(n.layout.content, n.stored_meta));
-                Ok(Source::Stored(Box::new(content)))
+                Ok(HardLinkSource::Stored(Box::new(content)))
             }
-            _ => Ok(Source::Unstored(file)),
+            _ => Ok(HardLinkSource::Unstored(file)),
         }
     }
 }
@@ -112,7 +112,7 @@ impl Ctx<'_> {
             // node (R89).
             let wanted = match n.phase {
                 _ if n.is_in_job() && !n.may_hold_dirty_data() => false,
-                Phase::Dirty => n.queued().is_some() || via_temporary,
+                Phase::Dirty => n.dirty_queue_position().is_some() || via_temporary,
                 Phase::Clean => n.nlink == 0 && via_temporary && n.layout.backing.is_some(),
                 _ => false,
             };
@@ -159,10 +159,10 @@ impl Ctx<'_> {
 
     /// All primaries sealed. Plans the stores, and logs each nonce before its request is sent.
     pub(crate) fn flush_sealed(&mut self, seals: &[SealedInode]) -> FsResult<Vec<FlushPlan>> {
-        seals.iter().map(|s| self.plan(s)).collect()
+        seals.iter().map(|s| self.plan_upload(s)).collect()
     }
 
-    fn plan(&mut self, s: &SealedInode) -> FsResult<FlushPlan> {
+    fn plan_upload(&mut self, s: &SealedInode) -> FsResult<FlushPlan> {
         let Some(mut n) = self.read().find_inode(s.inode)? else { return Ok(FlushPlan::Gone) };
         let mut f = match &n.phase {
             Phase::Sealing(f) if f.generation == s.generation => f.clone(),
@@ -171,7 +171,7 @@ impl Ctx<'_> {
         if f.needs_seal {
             // Acknowledged bytes that no commit reported yet belong to the object: nodes drop clean
             // data past its end.
-            n.merge_end(s.generation, s.high_water);
+            n.merge_end_offset(s.generation, s.high_water);
         }
         f.fence = false;
         let target = match f.via_temporary {
@@ -179,11 +179,11 @@ impl Ctx<'_> {
             false => self.read().target_key(&n)?,
         };
         let Some(target) = target else {
-            self.give_up(n, f)?;
+            self.abort_flush(n, f)?;
             return Ok(FlushPlan::Gone);
         };
         let has_data = f.needs_seal && (s.has_data || n.is_base_replaced());
-        if !has_data && !f.via_temporary && n.is_settled_at(&target) {
+        if !has_data && !f.via_temporary && n.matches_object_at(&target) {
             self.release_pins(&n, &f)?;
             n.layout.clean_generation = f.generation;
             n.phase = Phase::Clean;
@@ -214,21 +214,21 @@ impl Ctx<'_> {
         }
         let content = match n.link_of() {
             None if n.has_inline_data() => {
-                let mut all = Content::of(&n, has_data, self.read().xattrs(&n)?);
+                let mut all = ObjectContent::of(&n, has_data, self.read().xattrs(&n)?);
                 all.layout = self.read().layout_of(&n)?;
                 // R142: without a write or a truncate, the inline data is the whole file.
-                all.from_nodes = f.needs_seal;
+                all.is_uploaded_by_nodes = f.needs_seal;
                 all.target = (!f.needs_seal).then(|| all.layout.inline_data.0.clone());
                 all
             }
-            None => Content::of(&n, has_data, self.read().xattrs(&n)?),
+            None => ObjectContent::of(&n, has_data, self.read().xattrs(&n)?),
             Some(file) => match self.read().link_source(file)? {
-                Source::Stored(content) => *content,
-                Source::Unstored(file) => {
-                    self.give_up(n, f)?;
+                HardLinkSource::Stored(content) => *content,
+                HardLinkSource::Unstored(file) => {
+                    self.abort_flush(n, f)?;
                     return Ok(FlushPlan::Blocked { blocker: Some(file) });
                 }
-                Source::Lost => {
+                HardLinkSource::Lost => {
                     n.lost = true;
                     n.phase = Phase::Clean;
                     self.save(n)?;
@@ -244,17 +244,17 @@ impl Ctx<'_> {
             length: content.length,
             meta_version: n.meta_version,
         };
-        let copied = content.layout.backing.as_ref().filter(|_| content.copied);
-        let intent = Intent {
+        let is_copied_by_s3 = content.layout.backing.as_ref().filter(|_| content.is_copied_by_s3);
+        let intent = PlannedUpload {
             what: &store,
             length: content.length,
-            same_as: copied.map(|b| b.etag.as_str()),
-            base: if content.from_nodes { base_at(&n, &target) } else { None },
+            copied_etag: is_copied_by_s3.map(|b| b.etag.as_str()),
+            base: if content.is_uploaded_by_nodes { base_at(&n, &target) } else { None },
         };
-        let form = state.form_of(&intent).filter(|_| state.attempt.is_none());
-        let free = blocker.is_none() && self.nonce_key(s.nonce)?.is_none();
+        let form = state.safe_upload_form(&intent).filter(|_| state.attempt.is_none());
+        let free = blocker.is_none() && self.key_of_nonce(s.nonce)?.is_none();
         let Some(form) = form.filter(|_| free) else {
-            self.give_up(n, f)?;
+            self.abort_flush(n, f)?;
             if let Some(b) = blocker {
                 self.mark_blocker_dirty(b)?;
             }
@@ -264,7 +264,7 @@ impl Ctx<'_> {
         f.nonce = s.nonce;
         f.key.clone_from(&target);
         f.meta_version = n.meta_version;
-        f.copies_base = content.copied;
+        f.copies_base = content.is_copied_by_s3;
         f.old_valid_bytes = n.layout.valid_bytes();
         let mut plan = StorePlan {
             inode: n.id,
@@ -274,12 +274,12 @@ impl Ctx<'_> {
             condition: state.expected.condition(),
             nonce: s.nonce,
             layout: content.layout,
-            has_data: content.from_nodes,
+            has_data: content.is_uploaded_by_nodes,
             target: content.target,
             xattrs: content.xattrs,
             link: content.link,
             foreign: content.foreign,
-            in_parts: form == Form::Parts,
+            in_parts: form == UploadForm::Parts,
             expires_s: None,
         };
         // If the PUT is lost, deletes and some stores of its key wait until it has expired (R33).
@@ -289,7 +289,7 @@ impl Ctx<'_> {
         let is_short_lived =
             plan.expires_s.is_some() && content.length <= SHORT_LIVED_PUT_BYTES_MAX;
         state.delete = false;
-        let attempt = Attempt::begin(s.nonce, store.in_form(form));
+        let attempt = Attempt::begin(s.nonce, store.with_upload_form(form));
         state.attempt =
             Some(Attempt { method: Some(plan.upload_method()), is_short_lived, ..attempt });
         self.put_key(&plan.key, &state)?;
@@ -316,14 +316,14 @@ impl Ctx<'_> {
             let Some(n) = self.read().find_inode(id)? else { continue };
             if let Phase::Sealing(f) = &n.phase {
                 let f = f.clone();
-                self.give_up(n, f)?;
+                self.abort_flush(n, f)?;
             }
         }
         Ok(())
     }
 
     /// Ends a flush without a store. The inode is dirty again, above the sealed generation.
-    pub(crate) fn give_up(&mut self, mut n: Loaded, f: Flush) -> FsResult<()> {
+    pub(crate) fn abort_flush(&mut self, mut n: LoadedInode, f: Flush) -> FsResult<()> {
         n.phase = Phase::Dirty;
         if f.needs_seal {
             n.generation = n.generation.max(f.generation.next());
@@ -333,7 +333,7 @@ impl Ctx<'_> {
                     generation: f.generation,
                     alloc_limit: n.alloc_limit,
                 };
-                self.notify(notice)?;
+                self.queue_primary_notice(notice)?;
             } else {
                 self.release_pins(&n, &f)?;
             }
@@ -341,11 +341,11 @@ impl Ctx<'_> {
         self.save(n)
     }
 
-    pub(crate) fn release_pins(&mut self, n: &Loaded, f: &Flush) -> FsResult<()> {
+    pub(crate) fn release_pins(&mut self, n: &LoadedInode, f: &Flush) -> FsResult<()> {
         if !f.needs_seal {
             return Ok(());
         }
-        self.notify(Notice::FlushAborted {
+        self.queue_primary_notice(Notice::FlushAborted {
             inode: n.id,
             generation: f.generation,
             alloc_limit: n.alloc_limit,

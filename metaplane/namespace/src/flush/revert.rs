@@ -3,7 +3,7 @@
 //! next comparison with the bucket shows each object under its key again.
 
 use crate::Reader;
-use crate::bucket::key_state::Expected;
+use crate::bucket::key_state::ExpectedObject;
 use crate::state::dirtiness::Phase;
 use crate::state::inode::Inode;
 use crate::state::tables::Ctx;
@@ -44,7 +44,7 @@ impl Reader<'_> {
 impl Ctx<'_> {
     pub(crate) fn revert(&mut self, inodes: &[InodeId], deletes: &[String]) -> FsResult<()> {
         inodes.iter().try_for_each(|inode| self.revert_change(*inode))?;
-        deletes.iter().try_for_each(|s3_key| self.leave_object(s3_key))
+        deletes.iter().try_for_each(|s3_key| self.forget_unowned_object(s3_key))
     }
 
     fn revert_change(&mut self, inode: InodeId) -> FsResult<()> {
@@ -58,7 +58,7 @@ impl Ctx<'_> {
             // The directory stays for its files, without a marker of its own.
             let left = old.as_ref().filter(|b| Some(&b.key) != wanted.as_ref());
             if let Some(left) = left {
-                self.disown(&left.key, inode)?;
+                self.clear_key_owner(&left.key, inode)?;
                 n.layout.backing = None;
             }
             n.stored_meta = n.meta_version;
@@ -67,19 +67,27 @@ impl Ctx<'_> {
         } else {
             // As if another program had removed the object: the name goes, and no delete follows.
             let old_etag = old.as_ref().map(|b| b.etag.clone());
-            self.adopt(&Adopt { inode, lineage: n.layout.lineage, old_etag, object: None })?;
+            self.apply_outside_change(&Adopt {
+                inode,
+                lineage: n.layout.lineage,
+                old_etag,
+                object: None,
+            })?;
         }
         // A file that the rename has replaced still has its object, too.
-        wanted.into_iter().chain(old.map(|b| b.key)).try_for_each(|key| self.leave_object(&key))
+        wanted
+            .into_iter()
+            .chain(old.map(|b| b.key))
+            .try_for_each(|key| self.forget_unowned_object(&key))
     }
 
     /// Forgets that the object at a key is ours, unless an inode owns it.
-    fn leave_object(&mut self, s3_key: &str) -> FsResult<()> {
+    fn forget_unowned_object(&mut self, s3_key: &str) -> FsResult<()> {
         let Some(mut state) = self.read().key_state(s3_key)? else { return Ok(()) };
         if state.attempt.is_some() || self.read().owner_of(s3_key)?.is_some() {
             return Ok(());
         }
-        (state.expected, state.delete) = (Expected::Absent, false);
+        (state.expected, state.delete) = (ExpectedObject::Absent, false);
         self.put_key(s3_key, &state)
     }
 }

@@ -27,7 +27,7 @@ impl Walk {
 
 /// A renamed directory whose subtree isn't completely checked yet.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct Move {
+pub(crate) struct DirRename {
     pub(crate) dir: InodeId,
     /// Prefix of the keys before the rename.
     pub(crate) old_prefix: String,
@@ -39,7 +39,7 @@ pub(crate) struct Move {
 impl Reader<'_> {
     /// Visits up to `limit` more entries. Returns the inodes that have these names as their own. A
     /// walk from the root leaves `.ebb` out.
-    pub(crate) fn walk_on(&self, walk: &mut Walk, limit: usize) -> FsResult<Vec<InodeId>> {
+    pub(crate) fn continue_walk(&self, walk: &mut Walk, limit: usize) -> FsResult<Vec<InodeId>> {
         let mut seen = Vec::new();
         while seen.len() < limit {
             let Some((dir, last)) = walk.0.last_mut() else { break };
@@ -71,7 +71,7 @@ impl Reader<'_> {
 
     /// Whether the walks of all directory renames up to this one have ended.
     pub fn is_moved(&self, last: u64) -> FsResult<bool> {
-        match self.scan_prefix(&[MOVE], None, 1).pop() {
+        match self.scan_prefix(&[DIR_RENAME_TABLE], None, 1).pop() {
             Some((oldest, _)) => Ok(u64_at(&oldest, 1)? > last),
             None => Ok(true),
         }
@@ -84,35 +84,42 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    pub(crate) fn begin_move(&mut self, dir: InodeId, old_prefix: String) -> FsResult<()> {
+    pub(crate) fn queue_dir_rename_walk(
+        &mut self,
+        dir: InodeId,
+        old_prefix: String,
+    ) -> FsResult<()> {
         let id = self.kv.next(Counter::NextMove)?;
-        let m = Move { dir, old_prefix, keys_after: Some(String::new()), walk: Walk::below(dir) };
-        self.kv.put(&key(MOVE, &[&be(id)]), &codec::encode(&m));
+        let m =
+            DirRename { dir, old_prefix, keys_after: Some(String::new()), walk: Walk::below(dir) };
+        self.kv.put(&key(DIR_RENAME_TABLE, &[&be(id)]), &codec::encode(&m));
         self.kv.add(Counter::Moves, 1)?;
         Ok(())
     }
 
     /// Does one bounded step for the oldest directory rename.
-    pub(crate) fn move_step(&mut self, limit: u32) -> FsResult<()> {
-        let Some((k, v)) = self.read().scan_prefix(&[MOVE], None, 1).pop() else { return Ok(()) };
-        let mut m: Move = codec::decode(&v).map_err(|_| corrupt("move"))?;
+    pub(crate) fn advance_dir_rename_walk(&mut self, limit: u32) -> FsResult<()> {
+        let Some((k, v)) = self.read().scan_prefix(&[DIR_RENAME_TABLE], None, 1).pop() else {
+            return Ok(());
+        };
+        let mut m: DirRename = codec::decode(&v).map_err(|_| corrupt("move"))?;
         let limit = limit.clamp(1, 10_000) as usize;
         if let Some(after_key) = m.keys_after.take() {
             // First, keys under the old prefix without an owner: their names are gone.
-            let prefix = key(KEY, &[m.old_prefix.as_bytes()]);
-            let from = key(KEY, &[m.old_prefix.as_bytes(), after_key.as_bytes()]);
+            let prefix = key(KEY_STATE_TABLE, &[m.old_prefix.as_bytes()]);
+            let from = key(KEY_STATE_TABLE, &[m.old_prefix.as_bytes(), after_key.as_bytes()]);
             let from = if after_key.is_empty() { from } else { after(&from) };
             let page = self.read().scan_prefix(&prefix, Some(&from), limit);
             for (k, _) in &page {
                 let s3_key = String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt("key"))?;
-                self.reconsider(&s3_key)?;
+                self.update_delete_decision(&s3_key)?;
                 m.keys_after = Some(s3_key[m.old_prefix.len()..].to_owned());
             }
             if page.len() < limit {
                 m.keys_after = None;
             }
         } else {
-            for id in self.read().walk_on(&mut m.walk, limit)? {
+            for id in self.read().continue_walk(&mut m.walk, limit)? {
                 let Some(mut n) = self.read().find_inode(id)? else { continue };
                 let Some(b) = &n.layout.backing else { continue };
                 if self.read().target_key(&n)?.as_ref() != Some(&b.key) {

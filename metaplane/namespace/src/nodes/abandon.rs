@@ -12,7 +12,7 @@ use crate::nodes::members::Members;
 use crate::state::client_records::Handle;
 use crate::state::counters::Counter;
 use crate::state::dirtiness::Phase;
-use crate::state::inode::{Inode, Loaded};
+use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
     HandleId, InodeId, Lineage, MapVersion, NodeId, PgEpoch, PgId, SessionId,
@@ -63,12 +63,14 @@ impl Reader<'_> {
 
     /// `None` unless the store belonged to an abandoned node. Otherwise says whether that node was
     /// the only member of any group.
-    pub(crate) fn abandoned(&self, store: u128) -> Option<bool> {
-        self.0.get(&key(ABANDONED, &[&store.to_be_bytes()])).map(|groups| *groups != be(0))
+    pub(crate) fn abandoned_store_had_groups(&self, store: u128) -> Option<bool> {
+        self.0
+            .get(&key(ABANDONED_STORE_TABLE, &[&store.to_be_bytes()]))
+            .map(|groups| *groups != be(0))
     }
 
     /// Groups whose only in-sync member is on this node.
-    fn groups_held(&self, node: NodeId) -> FsResult<Vec<PgId>> {
+    fn groups_only_on_node(&self, node: NodeId) -> FsResult<Vec<PgId>> {
         Ok(self.map()?.only_on(node).map(|(pg, _)| pg).collect())
     }
 }
@@ -82,27 +84,27 @@ impl Ctx<'_> {
         cut_off: u64,
         inodes: &[InodeId],
     ) -> FsResult<()> {
-        let groups = self.read().groups_held(node)?;
+        let groups = self.read().groups_only_on_node(node)?;
         for &id in inodes {
             let mut held = false;
             for pg in &groups {
-                held |= self.read().is_held(*pg, id, cut_off)?;
+                held |= self.read().had_dirty_data_at(*pg, id, cut_off)?;
             }
             if held {
-                self.give_up_inode(id)?;
+                self.abandon_inode(id)?;
             }
         }
         Ok(())
     }
 
     /// Replaces a file that has lost bytes by its last object, or marks it as *lost*.
-    pub(crate) fn give_up_inode(&mut self, id: InodeId) -> FsResult<()> {
+    pub(crate) fn abandon_inode(&mut self, id: InodeId) -> FsResult<()> {
         let Some(mut n) = self.read().find_inode(id)? else { return Ok(()) };
         if matches!(n.phase, Phase::Flushing(_)) || n.is_moving() {
             return Ok(());
         }
         let named = n.nlink > 0;
-        self.close_all(id)?;
+        self.close_all_handles(id)?;
         if !named {
             // Closing the last handle may have deleted the inode.
             return match self.read().find_inode(id)? {
@@ -117,17 +119,17 @@ impl Ctx<'_> {
         let base = base_of(&n).cloned();
         let inline_layout =
             reverts_to_inline_data(&n).then(|| self.read().layout_of(&n).ok()).flatten();
-        let alloc_limit = n.reach();
+        let alloc_limit = n.end_offset_on_nodes();
         let linked = n.has_links();
-        let elsewhere = self.take_object_elsewhere(id)?;
+        let elsewhere = self.take_object_in_other_shard(id)?;
         match n.layout.backing.take() {
-            Some(b) if n.is_in_job() => self.retire(&b.key, id)?,
+            Some(b) if n.is_in_job() => self.release_key(&b.key, id)?,
             // The object stays: it belongs to the new inode, or another program wrote it.
-            Some(b) => self.disown(&b.key, id)?,
+            Some(b) => self.clear_key_owner(&b.key, id)?,
             None => {}
         }
-        self.erase(n)?;
-        self.notify(Notice::Drop { inode: id, alloc_limit })?;
+        self.delete_inode_records(n)?;
+        self.queue_primary_notice(Notice::Drop { inode: id, alloc_limit })?;
         let new = match base {
             Some(b) => {
                 let attrs = IngestAttrs {
@@ -142,7 +144,7 @@ impl Ctx<'_> {
                     foreign: false,
                 };
                 let object = IngestObject { key: b.key.clone(), etag: b.etag, size: b.length };
-                let new = self.create_found(parent, &name, Some(&object), &attrs)?;
+                let new = self.create_inode_from_s3(parent, &name, Some(&object), &attrs)?;
                 let n = self.read().inode(new)?;
                 if self.read().target_key(&n)?.as_deref() != Some(&b.key) {
                     let now = self.now;
@@ -160,7 +162,7 @@ impl Ctx<'_> {
                     n.mark_dirty(self.now);
                 }
                 self.put_xattrs(&mut n, &xattrs);
-                self.save(Loaded::created(n))?;
+                self.save(LoadedInode::created(n))?;
                 self.put_entry(parent, &name, new);
                 self.note_outside_name(parent)?;
                 new
@@ -180,8 +182,8 @@ impl Ctx<'_> {
     }
 
     /// Ends all handles of an inode, of all sessions.
-    fn close_all(&mut self, inode: InodeId) -> FsResult<()> {
-        let prefix = key(OPEN, &[&be(inode.0)]);
+    fn close_all_handles(&mut self, inode: InodeId) -> FsResult<()> {
+        let prefix = key(INODE_HANDLE_TABLE, &[&be(inode.0)]);
         loop {
             let page = self.read().scan_prefix(&prefix, None, 1024);
             if page.is_empty() {
@@ -200,7 +202,7 @@ impl Ctx<'_> {
     pub(crate) fn remove_node(&mut self, node: NodeId, cut_off: u64) -> FsResult<()> {
         let mut map = self.read().map()?;
         let Some(at) = map.nodes.iter().position(|n| n.id == node) else { return Ok(()) };
-        let groups = self.read().groups_held(node)?;
+        let groups = self.read().groups_only_on_node(node)?;
         for pg in &groups {
             if !self.read().may_replace_member(*pg, cut_off)? {
                 return Err(FsError::Invalid(format!(
@@ -221,11 +223,11 @@ impl Ctx<'_> {
             entry.windows_since = entry.epoch;
         }
         for entry in &mut map.pgs {
-            entry.leave(node, version);
+            entry.remove_node_members(node, version);
         }
         self.maps().put_map(&map);
-        self.kv.put(&key(ABANDONED, &[&store.to_be_bytes()]), &be(groups.len() as u64));
-        self.kv.delete(&key(NODE_BOOT, &[&be(u64::from(node.0))]));
+        self.kv.put(&key(ABANDONED_STORE_TABLE, &[&store.to_be_bytes()]), &be(groups.len() as u64));
+        self.kv.delete(&key(NODE_BOOT_TABLE, &[&be(u64::from(node.0))]));
         Ok(())
     }
 }

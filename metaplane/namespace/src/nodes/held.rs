@@ -16,22 +16,22 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::BTreeSet;
 
 /// Entries of a group that one step reads.
-const PAGE: usize = 1_000;
+const RECORDS_PER_SCAN: usize = 1_000;
 
 impl Inode {
     /// End of the range whose bytes only nodes may have; `None`: S3 has all of it.
-    pub(crate) fn held(&self) -> Option<u64> {
+    pub(crate) fn dirty_end_offset(&self) -> Option<u64> {
         self.may_hold_dirty_data().then_some(self.alloc_limit)
     }
 }
 
-fn place(pg: PgId, inode: InodeId) -> Vec<u8> {
-    key(HELD, &[&pg.0.to_be_bytes(), &be(inode.0)])
+fn pg_inode_key(pg: PgId, inode: InodeId) -> Vec<u8> {
+    key(PG_DIRTY_INODE_TABLE, &[&pg.0.to_be_bytes(), &be(inode.0)])
 }
 
 /// The groups of a file's stripes below `limit`. The work is bounded by the stripes of the largest
 /// file.
-fn groups(inode: InodeId, limit: Option<u64>, count: PgCount) -> BTreeSet<PgId> {
+fn groups_of_stripes(inode: InodeId, limit: Option<u64>, count: PgCount) -> BTreeSet<PgId> {
     let stripes = limit.map_or(0, StripeIndex::count_for);
     let mut found = BTreeSet::new();
     for stripe in 0..stripes {
@@ -59,11 +59,11 @@ impl Reader<'_> {
         after_inode: Option<InodeId>,
         limit: usize,
     ) -> FsResult<Vec<InodeId>> {
-        let prefix = key(HELD, &[&pg.0.to_be_bytes()]);
-        let mut from = after_inode.map_or(prefix.clone(), |i| after(&place(pg, i)));
+        let prefix = key(PG_DIRTY_INODE_TABLE, &[&pg.0.to_be_bytes()]);
+        let mut from = after_inode.map_or(prefix.clone(), |i| after(&pg_inode_key(pg, i)));
         let mut found = Vec::new();
         loop {
-            let page = self.scan_prefix(&prefix, Some(&from), PAGE);
+            let page = self.scan_prefix(&prefix, Some(&from), RECORDS_PER_SCAN);
             let Some((last, _)) = page.last() else { return Ok(found) };
             from = after(last);
             for (k, v) in page {
@@ -78,16 +78,21 @@ impl Reader<'_> {
     }
 
     /// Groups that list an inode.
-    pub(crate) fn groups_of_held(&self, n: &Inode) -> FsResult<BTreeSet<PgId>> {
+    pub(crate) fn groups_with_dirty_data(&self, n: &Inode) -> FsResult<BTreeSet<PgId>> {
         Ok(match self.pg_count()? {
             count if count.total() == 0 => BTreeSet::new(),
-            count => groups(n.id, n.held(), count),
+            count => groups_of_stripes(n.id, n.dirty_end_offset(), count),
         })
     }
 
     /// Whether [`Reader::held_in`] returns an inode.
-    pub(crate) fn is_held(&self, pg: PgId, inode: InodeId, cut_off: u64) -> FsResult<bool> {
-        match self.0.get(&place(pg, inode)) {
+    pub(crate) fn had_dirty_data_at(
+        &self,
+        pg: PgId,
+        inode: InodeId,
+        cut_off: u64,
+    ) -> FsResult<bool> {
+        match self.0.get(&pg_inode_key(pg, inode)) {
             None => Ok(false),
             Some(v) => Ok(u64_at(&v, 0)? <= cut_off),
         }
@@ -95,7 +100,7 @@ impl Reader<'_> {
 
     /// Whether a group may have bytes of an inode that S3 doesn't have.
     pub fn may_hold(&self, pg: PgId, inode: InodeId) -> FsResult<bool> {
-        self.is_held(pg, inode, u64::MAX)
+        self.had_dirty_data_at(pg, inode, u64::MAX)
     }
 
     /// Whether a group's lost member may be replaced: S3 has every byte that the member, cut off at
@@ -105,7 +110,7 @@ impl Reader<'_> {
     }
 }
 
-impl Maps<'_> {
+impl MapEditor<'_> {
     /// Replaces the lost member of a group (R23, R24). One command both checks for data that only
     /// the lost node may have, and begins the new epoch. So the check sees each earlier grant, and
     /// each later grant names a map that only the new member knows (R26).
@@ -125,7 +130,7 @@ impl Maps<'_> {
 
 impl Ctx<'_> {
     /// Updates the table when the range of an inode's unstored bytes has changed.
-    pub(crate) fn note_held(
+    pub(crate) fn update_pg_dirty_table(
         &mut self,
         inode: InodeId,
         before: Option<u64>,
@@ -138,13 +143,14 @@ impl Ctx<'_> {
         if count.total() == 0 {
             return Ok(());
         }
-        let (old, new) = (groups(inode, before, count), groups(inode, now, count));
+        let (old, new) =
+            (groups_of_stripes(inode, before, count), groups_of_stripes(inode, now, count));
         for pg in old.difference(&new) {
-            self.kv.delete(&place(*pg, inode));
+            self.kv.delete(&pg_inode_key(*pg, inode));
         }
         let since = be(self.sequence);
         for pg in new.difference(&old) {
-            self.kv.put_new(&place(*pg, inode), &since);
+            self.kv.put_new(&pg_inode_key(*pg, inode), &since);
         }
         Ok(())
     }

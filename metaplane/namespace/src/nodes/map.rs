@@ -39,7 +39,7 @@ impl MapRecord {
 impl Reader<'_> {
     /// The cluster map.
     pub fn map(&self) -> FsResult<ClusterMap> {
-        match self.0.get(&[MAP]) {
+        match self.0.get(&[MAP_TABLE]) {
             None => Ok(ClusterMap::default()),
             Some(b) => {
                 let record = codec::decode(&b).map_err(|_| corrupt("cluster map"))?;
@@ -58,7 +58,7 @@ impl Reader<'_> {
 
     /// The process of a node that registered last; older ones must stop.
     pub fn node_boot(&self, node: NodeId) -> FsResult<Option<u128>> {
-        let Some(v) = self.0.get(&key(NODE_BOOT, &[&be(u64::from(node.0))])) else {
+        let Some(v) = self.0.get(&key(NODE_BOOT_TABLE, &[&be(u64::from(node.0))])) else {
             return Ok(None);
         };
         let bytes = v.first_chunk().ok_or_else(|| corrupt("boot id"))?;
@@ -67,7 +67,7 @@ impl Reader<'_> {
 
     /// The name of that process. It follows the boot id in the record.
     pub fn node_name(&self, node: NodeId) -> String {
-        let record = self.0.get(&key(NODE_BOOT, &[&be(u64::from(node.0))]));
+        let record = self.0.get(&key(NODE_BOOT_TABLE, &[&be(u64::from(node.0))]));
         let name = record.as_ref().and_then(|v| v.get(size_of::<u128>()..));
         String::from_utf8_lossy(name.unwrap_or_default()).into_owned()
     }
@@ -88,9 +88,9 @@ pub(crate) fn may_hold(map: &ClusterMap, core: CoreRef, pg: PgId) -> FsResult<()
     }
 }
 
-impl Maps<'_> {
+impl MapEditor<'_> {
     pub(crate) fn put_map(&mut self, map: &ClusterMap) {
-        self.kv.put(&[MAP], &codec::encode(&MapRecord::of(map)));
+        self.kv.put(&[MAP_TABLE], &codec::encode(&MapRecord::of(map)));
         self.kv.set_counter(Counter::MapVersion, map.version.0);
     }
 
@@ -99,7 +99,7 @@ impl Maps<'_> {
         else {
             return refused("not a registration");
         };
-        if let Some(had_groups) = self.read().abandoned(*store) {
+        if let Some(had_groups) = self.read().abandoned_store_had_groups(*store) {
             if !had_groups {
                 return Err(FsError::Stale);
             }
@@ -146,14 +146,14 @@ impl Maps<'_> {
             self.put_map(&map);
         }
         if self.read().node_boot(id)?.is_some_and(|known| known != *boot) {
-            self.restarted(id)?;
+            self.handle_node_restart(id)?;
             // R136: the process that was to leave has ended, and the cluster may need this one.
             if map.node(id).is_some_and(|n| n.state == NodeState::Leaving) {
                 self.change_node_state(id, NodeState::Draining)?;
             }
         }
         let record = [&boot.to_be_bytes(), name.as_bytes()].concat();
-        self.kv.put(&key(NODE_BOOT, &[&be(u64::from(id.0))]), &record);
+        self.kv.put(&key(NODE_BOOT_TABLE, &[&be(u64::from(id.0))]), &record);
         Ok(id)
     }
 
@@ -178,7 +178,7 @@ impl Maps<'_> {
         };
         if state == NodeState::Gone {
             map.nodes.remove(at);
-            self.kv.delete(&key(NODE_BOOT, &[&be(u64::from(node.0))]));
+            self.kv.delete(&key(NODE_BOOT_TABLE, &[&be(u64::from(node.0))]));
         } else if map.nodes[at].state == state {
             return Ok(());
         } else {
@@ -219,7 +219,7 @@ impl Maps<'_> {
         Ok(())
     }
 
-    pub(crate) fn pg_moving(&mut self, pg: PgId) -> FsResult<()> {
+    pub(crate) fn mark_pg_moving(&mut self, pg: PgId) -> FsResult<()> {
         let mut map = self.read().map()?;
         let Some(entry) = map.pgs.get_mut(usize::from(pg.0)) else {
             return refused("no such group");
@@ -265,7 +265,7 @@ impl Maps<'_> {
         map.version = version;
         self.put_map(&map);
         if !members.is_empty() {
-            self.forget_windows(pg);
+            self.delete_dedup_windows(pg);
         }
         Ok(())
     }

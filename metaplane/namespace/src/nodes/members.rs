@@ -10,24 +10,24 @@
 use crate::Reader;
 use crate::nodes::map::{may_hold, refused};
 use crate::state::counters::Counter;
-use crate::state::tables::Maps;
+use crate::state::tables::MapEditor;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, MapVersion, NodeId, PgEntry, PgEpoch, PgId};
 use ebb_metaplane_protocol::FsResult;
 
 /// Changes of a group's entry.
 pub(crate) trait Members {
     /// Removes a node from a group that has in-sync members on other nodes.
-    fn leave(&mut self, node: NodeId, version: MapVersion);
+    fn remove_node_members(&mut self, node: NodeId, version: MapVersion);
 }
 
 /// Starts a new epoch, which ends any move that began in the old one.
-fn step(entry: &mut PgEntry) {
+fn begin_next_epoch(entry: &mut PgEntry) {
     entry.epoch = PgEpoch(entry.epoch.0 + 1);
     entry.moving = false;
 }
 
 impl Members for PgEntry {
-    fn leave(&mut self, node: NodeId, version: MapVersion) {
+    fn remove_node_members(&mut self, node: NodeId, version: MapVersion) {
         let stays = |m: &CoreRef| m.node != node;
         if self.holders().all(|m| stays(&m)) || !self.members.iter().any(stays) {
             return;
@@ -37,7 +37,7 @@ impl Members for PgEntry {
         }
         self.members.retain(stays);
         self.syncing.retain(stays);
-        step(self);
+        begin_next_epoch(self);
     }
 }
 
@@ -49,7 +49,7 @@ impl Reader<'_> {
     }
 }
 
-impl Maps<'_> {
+impl MapEditor<'_> {
     pub(crate) fn set_replication(&mut self, replicas: u8, min_in_sync: u8) -> FsResult<()> {
         if replicas == 0 || min_in_sync == 0 || min_in_sync > replicas {
             return refused(format!("{min_in_sync} of {replicas} members can't be in-sync"));
@@ -84,14 +84,14 @@ impl Maps<'_> {
             return refused(format!("group {pg} is at epoch {}, not {from}", entry.epoch));
         }
         change(entry, version)?;
-        step(entry);
+        begin_next_epoch(entry);
         map.version = version;
         self.put_map(&map);
         Ok(())
     }
 
     /// Cancels a move.
-    pub(crate) fn stay(&mut self, pg: PgId, from: PgEpoch) -> FsResult<()> {
+    pub(crate) fn cancel_pg_move(&mut self, pg: PgId, from: PgEpoch) -> FsResult<()> {
         self.change_group(pg, from, |_, _| Ok(()))
     }
 
@@ -177,7 +177,7 @@ impl Maps<'_> {
 
     /// Handles the restart of a node's process. The new process doesn't know which members the old
     /// one waited for, nor what it had asked for (R45).
-    pub(crate) fn restarted(&mut self, node: NodeId) -> FsResult<()> {
+    pub(crate) fn handle_node_restart(&mut self, node: NodeId) -> FsResult<()> {
         let map = self.read().map()?;
         let leads = |e: &PgEntry| e.has_backups() && e.primary().is_some_and(|p| p.node == node);
         if map.pgs.iter().any(leads) {
@@ -202,7 +202,7 @@ impl Maps<'_> {
         map.version = MapVersion(map.version.0 + 1);
         for entry in map.pgs.iter_mut().filter(|e| of(e)) {
             entry.since_map_version = map.version;
-            step(entry);
+            begin_next_epoch(entry);
         }
         self.put_map(&map);
     }

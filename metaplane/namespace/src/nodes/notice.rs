@@ -11,10 +11,10 @@ impl Reader<'_> {
     /// Notices after id `after_id`, oldest first. The fence of an inode with pending truncates is
     /// left out: its seal would report bytes that were truncated.
     pub fn notices(&self, after_id: u64, limit: usize) -> FsResult<Vec<(u64, Notice)>> {
-        let mut from = after(&key(NOTICE, &[&be(after_id)]));
+        let mut from = after(&key(NOTICE_TABLE, &[&be(after_id)]));
         let mut found = Vec::new();
         while found.len() < limit {
-            let page = self.scan_prefix(&[NOTICE], Some(&from), limit);
+            let page = self.scan_prefix(&[NOTICE_TABLE], Some(&from), limit);
             let Some((last, _)) = page.last() else { break };
             from = after(last);
             for (k, v) in page {
@@ -35,7 +35,7 @@ impl Reader<'_> {
 
 impl Ctx<'_> {
     /// Queues a notice, unless the inode was never written or read: then no node has data of it.
-    pub(crate) fn notify(&mut self, notice: Notice) -> FsResult<()> {
+    pub(crate) fn queue_primary_notice(&mut self, notice: Notice) -> FsResult<()> {
         let reach = match &notice {
             Notice::FlushDone { alloc_limit, .. }
             | Notice::FlushAborted { alloc_limit, .. }
@@ -47,16 +47,16 @@ impl Ctx<'_> {
             return Ok(());
         }
         let id = self.kv.next(Counter::NextNotice)?;
-        self.kv.put_new(&key(NOTICE, &[&be(id)]), &codec::encode(&notice));
+        self.kv.put_new(&key(NOTICE_TABLE, &[&be(id)]), &codec::encode(&notice));
         self.kv.add(Counter::Notices, 1)?;
         Ok(())
     }
 
     /// Deletes acknowledged notices. A truncate is no longer pending when its notice is
     /// acknowledged.
-    pub(crate) fn notices_done(&mut self, ids: &[u64]) -> FsResult<()> {
+    pub(crate) fn delete_acknowledged_notices(&mut self, ids: &[u64]) -> FsResult<()> {
         for &id in ids {
-            let k = key(NOTICE, &[&be(id)]);
+            let k = key(NOTICE_TABLE, &[&be(id)]);
             let Some(v) = self.kv.get(&k) else { continue };
             self.kv.delete(&k);
             self.kv.add(Counter::Notices, -1)?;

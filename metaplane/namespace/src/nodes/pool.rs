@@ -13,14 +13,14 @@ use crate::Reader;
 use crate::nodes::map::refused;
 use crate::state::counters::Counter;
 use crate::state::inode::Inode;
-use crate::state::tables::{Ctx, Maps};
+use crate::state::tables::{Ctx, MapEditor};
 use ebb_dataplane_protocol::{Copies, InodeId, MapVersion, PgCount, PgEntry, PgEpoch};
 use ebb_metaplane_protocol::xattr::{REPLICAS, Xattrs, copies_of, copies_text};
 use ebb_metaplane_protocol::{FileKind, FsResult};
 
 impl Reader<'_> {
     /// The copies of files made in a directory; `None`: the cluster's number.
-    pub(crate) fn policy(&self, dir: &Inode) -> FsResult<Option<Copies>> {
+    pub(crate) fn replication_policy(&self, dir: &Inode) -> FsResult<Option<Copies>> {
         // Nearly no directory has a policy: this saves reading a second record.
         if !dir.has_xattrs() || !self.pg_count()?.is_pooled() {
             return Ok(None);
@@ -29,9 +29,9 @@ impl Reader<'_> {
     }
 
     /// The attributes of a new directory: the policy of its parent.
-    pub(crate) fn inherited(&self, parent: InodeId) -> FsResult<Xattrs> {
+    pub(crate) fn inherited_xattrs(&self, parent: InodeId) -> FsResult<Xattrs> {
         let policy = match self.find_inode(parent)? {
-            Some(parent) => self.policy(&parent)?,
+            Some(parent) => self.replication_policy(&parent)?,
             None => None,
         };
         Ok(policy.into_iter().map(|c| (REPLICAS.to_vec(), copies_text(c).into_bytes())).collect())
@@ -70,19 +70,19 @@ impl Reader<'_> {
     }
 }
 
-impl Maps<'_> {
+impl MapEditor<'_> {
     /// The pool of latency-sensitive jobs, if it is wanted and the cluster has pools. Otherwise 0.
-    pub(crate) fn memory_pool_if(&mut self, is_wanted: bool) -> FsResult<u16> {
+    pub(crate) fn open_memory_pool_if(&mut self, is_wanted: bool) -> FsResult<u16> {
         if !is_wanted || !self.read().pg_count()?.is_pooled() {
             return Ok(0);
         }
-        self.open_pool(PgCount::MEMORY_POOL)?;
+        self.create_pool_groups(PgCount::MEMORY_POOL)?;
         Ok(PgCount::MEMORY_POOL)
     }
 
     /// Makes the groups of a pool, if they don't exist. Each begins at the primary of the
     /// corresponding group of the cluster, so that it serves at once. The leader adds members.
-    pub(crate) fn open_pool(&mut self, pool: u16) -> FsResult<()> {
+    pub(crate) fn create_pool_groups(&mut self, pool: u16) -> FsResult<()> {
         let count = self.read().pg_count()?;
         let Some(copies) = Copies::of_pool(pool).filter(|_| count.is_pooled()) else {
             return Ok(());
@@ -124,17 +124,17 @@ impl Maps<'_> {
 impl Ctx<'_> {
     /// The pool of a new inode. Makes the pool's groups if necessary.
     pub(crate) fn pool_for(&mut self, parent: InodeId, kind: FileKind) -> FsResult<u16> {
-        let inherited = self.maps().memory_pool_if(parent.pool() == PgCount::MEMORY_POOL)?;
+        let inherited = self.maps().open_memory_pool_if(parent.pool() == PgCount::MEMORY_POOL)?;
         if kind != FileKind::File {
             return Ok(inherited);
         }
         let Some(parent) = self.read().find_inode(parent)? else { return Ok(0) };
-        let pool = match self.read().policy(&parent)?.and_then(Copies::pool) {
+        let pool = match self.read().replication_policy(&parent)?.and_then(Copies::pool) {
             Some(pool) => pool,
             None if parent.is_in_job() => inherited,
             None => 0,
         };
-        self.maps().open_pool(pool)?;
+        self.maps().create_pool_groups(pool)?;
         Ok(pool)
     }
 }

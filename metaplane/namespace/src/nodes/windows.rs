@@ -10,8 +10,8 @@ use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgEpoch, PgId, Seq
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::BTreeMap;
 
-fn place(pg: PgId, session: SessionId, sequence: Sequence) -> Vec<u8> {
-    key(WINDOW, &[&pg.0.to_be_bytes(), &be(session.0), &be(sequence.0)])
+fn dedup_entry_key(pg: PgId, session: SessionId, sequence: Sequence) -> Vec<u8> {
+    key(DEDUP_WINDOW_TABLE, &[&pg.0.to_be_bytes(), &be(session.0), &be(sequence.0)])
 }
 
 impl Reader<'_> {
@@ -22,8 +22,9 @@ impl Reader<'_> {
         after_entry: Option<(SessionId, Sequence)>,
         limit: usize,
     ) -> FsResult<Vec<WindowEntry>> {
-        let prefix = key(WINDOW, &[&pg.0.to_be_bytes()]);
-        let from = after_entry.map(|(session, sequence)| after(&place(pg, session, sequence)));
+        let prefix = key(DEDUP_WINDOW_TABLE, &[&pg.0.to_be_bytes()]);
+        let from =
+            after_entry.map(|(session, sequence)| after(&dedup_entry_key(pg, session, sequence)));
         let found = self.scan_prefix(&prefix, from.as_deref(), limit);
         found
             .iter()
@@ -41,8 +42,8 @@ impl Reader<'_> {
     }
 }
 
-impl Maps<'_> {
-    pub(crate) fn keep_windows(
+impl MapEditor<'_> {
+    pub(crate) fn save_dedup_windows(
         &mut self,
         pg: PgId,
         from: PgEpoch,
@@ -69,15 +70,15 @@ impl Maps<'_> {
             if live {
                 let chunk = be(u64::from(e.chunk.0));
                 let value = [be(e.below.0), be(e.generation.0), be(e.inode.0), chunk].concat();
-                self.kv.put(&place(pg, e.session, e.sequence), &value);
+                self.kv.put(&dedup_entry_key(pg, e.session, e.sequence), &value);
             }
         }
         Ok(())
     }
 
     /// Deletes the windows of a group: its new member has them.
-    pub(crate) fn forget_windows(&mut self, pg: PgId) {
-        let prefix = key(WINDOW, &[&pg.0.to_be_bytes()]);
+    pub(crate) fn delete_dedup_windows(&mut self, pg: PgId) {
+        let prefix = key(DEDUP_WINDOW_TABLE, &[&pg.0.to_be_bytes()]);
         for (k, _) in self.read().scan_prefix(&prefix, None, usize::MAX) {
             self.kv.delete(&k);
         }

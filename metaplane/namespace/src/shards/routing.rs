@@ -3,14 +3,14 @@
 //! other names, and names the responsible shard.
 //!
 //! Every shard has its own root directory with its own names. The first shard has what exists once
-//! in a cluster, above all the cluster map. The others copy it ([`Ctx::follow`]). An old copy only
+//! in a cluster, above all the cluster map. The others copy it ([`Ctx::copy_first_shard_state`]). An old copy only
 //! delays writers, because grants name the map that they were made under (PROTOCOL R26).
 
 use crate::Reader;
 use crate::nodes::map::refused;
 use crate::state::counters::Counter;
 use crate::state::reply::done;
-use crate::state::tables::{Ctx, FOUNDED, key};
+use crate::state::tables::{Ctx, SHARD_GROUP_TABLE, key};
 use ebb_dataplane_protocol::{ClusterMap, InodeId, SessionId};
 use ebb_metaplane_protocol::command::{CommandReply, ShardCommand};
 use ebb_metaplane_protocol::op::Op;
@@ -28,7 +28,12 @@ impl Reader<'_> {
 
     /// The shard bits for the id of the `n`th inode. With one shard they have no meaning, but they
     /// can't change: a log must give the same ids whenever it is applied.
-    pub(crate) fn origin_of_new(&self, n: u64, parent: InodeId, kind: FileKind) -> FsResult<u16> {
+    pub(crate) fn shard_bits_for_new_inode(
+        &self,
+        n: u64,
+        parent: InodeId,
+        kind: FileKind,
+    ) -> FsResult<u16> {
         let shard = self.shard()?;
         Ok(match kind {
             _ if shard.has_others() => u16::from(shard.own),
@@ -38,7 +43,7 @@ impl Reader<'_> {
     }
 
     /// The other shard that is responsible for a name; `None`: this one.
-    pub(crate) fn name_elsewhere(&self, dir: InodeId, name: &[u8]) -> FsResult<Option<u8>> {
+    pub(crate) fn other_shard_for_name(&self, dir: InodeId, name: &[u8]) -> FsResult<Option<u8>> {
         if dir != InodeId::ROOT {
             return Ok(None);
         }
@@ -47,8 +52,8 @@ impl Reader<'_> {
     }
 
     /// Refuses a name of another shard.
-    pub(crate) fn check_here(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
-        match self.name_elsewhere(dir, name)? {
+    pub(crate) fn check_name_in_this_shard(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
+        match self.other_shard_for_name(dir, name)? {
             None => Ok(()),
             Some(has) => Err(self.shard()?.elsewhere(has)),
         }
@@ -58,8 +63,8 @@ impl Reader<'_> {
     pub(crate) fn missing_inode(&self, inode: InodeId) -> FsError {
         match self.shard() {
             Ok(shard) if !shard.has_others() => FsError::Stale,
-            Ok(shard) if self.gone_to(inode).is_some() => {
-                shard.elsewhere(self.gone_to(inode).unwrap_or_default())
+            Ok(shard) if self.shard_inode_moved_to(inode).is_some() => {
+                shard.elsewhere(self.shard_inode_moved_to(inode).unwrap_or_default())
             }
             Ok(shard) if of_inode(inode, shard.count) != shard.own => {
                 shard.elsewhere(of_inode(inode, shard.count))
@@ -70,8 +75,8 @@ impl Reader<'_> {
     }
 
     /// Refuses a name of another shard. Returns `Again` for a name that is moving to another shard.
-    pub(crate) fn check_place(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
-        self.check_here(dir, name)?;
+    pub(crate) fn check_name_usable_here(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
+        self.check_name_in_this_shard(dir, name)?;
         self.holder(dir, name)?.map_or(Ok(()), |inode| self.check_not_moving(inode))
     }
 
@@ -93,15 +98,15 @@ impl Reader<'_> {
         match (touches.removes, touches.adds, touches.inode) {
             (None, None, _) => Ok(()),
             (Some(place), None, _) | (None, Some(place), None) => {
-                self.check_place(place.dir, place.name)
+                self.check_name_usable_here(place.dir, place.name)
             }
             (None, Some(place), Some(inode)) => {
-                self.check_place(place.dir, place.name)?;
+                self.check_name_usable_here(place.dir, place.name)?;
                 self.check_same_shard(place.dir, inode)
             }
             (Some(from), Some(to), _) => {
-                self.check_place(to.dir, to.name)?;
-                let beside = match self.name_elsewhere(from.dir, from.name)? {
+                self.check_name_usable_here(to.dir, to.name)?;
+                let beside = match self.other_shard_for_name(from.dir, from.name)? {
                     Some(_) => Err(FsError::CrossDevice),
                     None => self.check_same_shard(to.dir, from.dir),
                 };
@@ -132,15 +137,15 @@ impl Reader<'_> {
 impl Ctx<'_> {
     pub(crate) fn shard_command(&mut self, command: &ShardCommand) -> CommandReply {
         done(match command {
-            ShardCommand::Be(shard) => self.be_shard(*shard),
+            ShardCommand::Be(shard) => self.set_shard_identity(*shard),
             ShardCommand::Follow { map, nodes: (desired, wake) } => {
-                self.follow(map.as_ref(), *desired, *wake)
+                self.copy_first_shard_state(map.as_ref(), *desired, *wake)
             }
             ShardCommand::Admit { session, client, label, holder } => {
-                self.admit(*session, *client, label, *holder)
+                self.copy_session(*session, *client, label, *holder)
             }
-            ShardCommand::OpenPool(pool) => self.maps().open_pool(*pool),
-            ShardCommand::Found(shard, group) => self.found(*shard, group),
+            ShardCommand::OpenPool(pool) => self.maps().create_pool_groups(*pool),
+            ShardCommand::Found(shard, group) => self.register_shard_group(*shard, group),
             ShardCommand::Prepare(p) => return CommandReply::Op(self.prepare(p)),
             ShardCommand::Commit {
                 tx: (tx, begun),
@@ -166,21 +171,23 @@ impl Ctx<'_> {
                 let outcome = self.client_op(*session, *sequence, *answered_below, refuse);
                 return CommandReply::Op(outcome);
             }
-            ShardCommand::Finish(tx, committed) => self.finish(*tx, *committed),
-            ShardCommand::Decide(tx) => return CommandReply::Decided(self.decide(*tx)),
+            ShardCommand::Finish(tx, committed) => self.finish_transaction(*tx, *committed),
+            ShardCommand::Decide(tx) => return CommandReply::Decided(self.decide_transaction(*tx)),
             ShardCommand::Forget(txs) => {
                 self.forget_committed(txs);
                 Ok(())
             }
-            ShardCommand::TakeMessages(from, messages) => self.take_messages(*from, messages),
+            ShardCommand::TakeMessages(from, messages) => {
+                self.apply_shard_messages(*from, messages)
+            }
             ShardCommand::MessagesTaken(numbers) => {
-                self.messages_taken(numbers);
+                self.delete_delivered_messages(numbers);
                 Ok(())
             }
         })
     }
 
-    fn be_shard(&mut self, shard: Shard) -> FsResult<()> {
+    fn set_shard_identity(&mut self, shard: Shard) -> FsResult<()> {
         if self.read().is_formatted()? {
             return refused("a formatted metadata shard can't change its number");
         }
@@ -194,12 +201,12 @@ impl Ctx<'_> {
     }
 
     /// Notes which Raft group is a shard, when that group begins. Each shard has one.
-    fn found(&mut self, shard: u8, group: &str) -> FsResult<()> {
+    fn register_shard_group(&mut self, shard: u8, group: &str) -> FsResult<()> {
         let own = self.read().shard()?;
         if !own.is_first() || shard == 0 || shard >= own.count {
             return refused(format!("no group is shard {shard} here"));
         }
-        let place = key(FOUNDED, &[&[shard]]);
+        let place = key(SHARD_GROUP_TABLE, &[&[shard]]);
         match self.kv.get(&place) {
             None => self.kv.put(&place, group.as_bytes()),
             Some(known) if known == group.as_bytes() => {}
@@ -213,7 +220,12 @@ impl Ctx<'_> {
     }
 
     /// Copies the first shard's map, and its wanted number of nodes.
-    fn follow(&mut self, map: Option<&ClusterMap>, desired: u32, wake: u32) -> FsResult<()> {
+    fn copy_first_shard_state(
+        &mut self,
+        map: Option<&ClusterMap>,
+        desired: u32,
+        wake: u32,
+    ) -> FsResult<()> {
         if self.read().shard()?.is_first() {
             return refused("the first metadata shard doesn't copy a map");
         }
@@ -226,7 +238,7 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    fn admit(
+    fn copy_session(
         &mut self,
         session: SessionId,
         client: u128,

@@ -12,7 +12,7 @@
 //! 3. *Finish*, in the old shard: deletes what moved, and notes where it went. If the transaction
 //!    was not committed, unlocks it.
 //!
-//! If the old shard gets no result, it asks for it ([`Ctx::decide`]). A transaction that isn't
+//! If the old shard gets no result, it asks for it ([`Ctx::decide_transaction`]). A transaction that isn't
 //! committed by then never will be.
 //!
 //! Objects stay where they are until they are stored under the new name. The old shard keeps the
@@ -20,13 +20,13 @@
 //! they are taken, and each is taken once.
 
 use crate::Reader;
-use crate::bucket::key_state::{Expected, KeyState};
+use crate::bucket::key_state::{ExpectedObject, KeyState};
 use crate::clients::lock::LockedRange;
 use crate::flush::walks::Walk;
 use crate::nodes::map::refused;
 use crate::state::client_records::Handle;
 use crate::state::counters::Counter;
-use crate::state::inode::{Inode, Loaded};
+use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::*;
 use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{Backing, HandleId, InodeId, MapVersion, SessionId, codec};
@@ -42,13 +42,13 @@ use std::collections::BTreeSet;
 
 /// Maximum number of inodes in one transaction, and size of its payload, which is one log entry.
 /// Larger moves return EXDEV.
-const INODES_MAX: usize = 10_000;
+const MOVED_INODES_MAX: usize = 10_000;
 const PAYLOAD_BYTES_MAX: usize = 2 << 20;
 /// If the moving files have more inline data than this, they are flushed first.
-const INLINE_BYTES_MAX: u64 = 256 << 10;
+const MOVED_INLINE_BYTES_MAX: u64 = 256 << 10;
 
 /// The owner of an object here whose inode was loaded from a dump into another shard.
-pub(crate) const LOADED: InodeId = InodeId(0);
+pub(crate) const OWNER_IN_OTHER_SHARD: InodeId = InodeId(0);
 
 /// A prepared transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -67,12 +67,12 @@ pub(crate) struct Provenance {
     /// Shards that know where the inode went.
     pub(crate) known_to: Vec<u8>,
     /// The inode's object, if it is at a key of another shard.
-    pub(crate) object: Option<Remote>,
+    pub(crate) object: Option<ObjectInOtherShard>,
 }
 
 /// An object at a key of another shard.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct Remote {
+pub(crate) struct ObjectInOtherShard {
     key: String,
     /// The inode that owns the object in that shard.
     known_as: InodeId,
@@ -80,7 +80,7 @@ pub(crate) struct Remote {
     tx: u128,
 }
 
-impl Remote {
+impl ObjectInOtherShard {
     fn released(self) -> Fact {
         Fact::Released { key: self.key, inode: self.known_as, tx: self.tx }
     }
@@ -110,14 +110,14 @@ struct Payload {
 impl Reader<'_> {
     /// A transaction that was prepared here and hasn't ended.
     pub(crate) fn prepared(&self, tx: u128) -> FsResult<Option<Prepared>> {
-        let record = self.0.get(&key(PREPARED, &[&tx.to_be_bytes()]));
+        let record = self.0.get(&key(PREPARED_TX_TABLE, &[&tx.to_be_bytes()]));
         record.map(|v| codec::decode(&v).map_err(|_| corrupt("transaction"))).transpose()
     }
 
     /// Transactions that were prepared at `since` or before, at most `limit`.
     pub fn undecided(&self, since: Time, limit: usize) -> FsResult<Vec<(u128, Prepared)>> {
         let mut found = Vec::new();
-        for (k, v) in self.scan_prefix(&[PREPARED], None, usize::MAX) {
+        for (k, v) in self.scan_prefix(&[PREPARED_TX_TABLE], None, usize::MAX) {
             let p: Prepared = codec::decode(&v).map_err(|_| corrupt("transaction"))?;
             if p.since <= since && found.len() < limit {
                 found.push((u128_at(&k, 1)?, p));
@@ -128,8 +128,8 @@ impl Reader<'_> {
 
     /// The error for removing a directory with entries. If all entries are moving to other shards,
     /// it is `Again`, because the directory may become empty.
-    pub(crate) fn not_empty(&self, dir: InodeId) -> FsResult<FsError> {
-        if self.any_with_prefix(&[PREPARED]) {
+    pub(crate) fn dir_not_empty_error(&self, dir: InodeId) -> FsResult<FsError> {
+        if self.any_with_prefix(&[PREPARED_TX_TABLE]) {
             let mut after = Vec::new();
             loop {
                 let page = self.entries_held(dir, &after, 100)?;
@@ -148,7 +148,7 @@ impl Reader<'_> {
 
     /// Fails with `Elsewhere` if another shard is responsible for a name.
     pub fn has_place(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
-        self.check_here(dir, name)?;
+        self.check_name_in_this_shard(dir, name)?;
         self.inode(dir).map(drop)
     }
 
@@ -172,18 +172,18 @@ impl Reader<'_> {
 
     /// Transactions that were committed here, each with the shard that may not know it yet.
     pub fn committed(&self, limit: usize) -> FsResult<Vec<(u128, u8)>> {
-        let all = self.scan_prefix(&[COMMITTED], None, limit);
+        let all = self.scan_prefix(&[COMMITTED_TX_TABLE], None, limit);
         all.iter().map(|(k, v)| Ok((u128_at(k, 1)?, v.first().copied().unwrap_or(0)))).collect()
     }
 
     /// The shard that an inode of this one moved to.
-    pub(crate) fn gone_to(&self, inode: InodeId) -> Option<u8> {
-        self.0.get(&key(GONE, &[&be(inode.0)]))?.first().copied()
+    pub(crate) fn shard_inode_moved_to(&self, inode: InodeId) -> Option<u8> {
+        self.0.get(&key(MOVED_INODE_TABLE, &[&be(inode.0)]))?.first().copied()
     }
 
     /// The shard that a handle's file moved to.
-    pub(crate) fn handle_gone_to(&self, session: SessionId, handle: HandleId) -> Option<u8> {
-        self.0.get(&key(GONE_HANDLE, &[&be(session.0), &be(handle.0)]))?.first().copied()
+    pub(crate) fn shard_handle_moved_to(&self, session: SessionId, handle: HandleId) -> Option<u8> {
+        self.0.get(&key(MOVED_HANDLE_TABLE, &[&be(session.0), &be(handle.0)]))?.first().copied()
     }
 
     /// Refuses a handle whose file has moved to another shard. Returns `Again` while the file is
@@ -193,7 +193,7 @@ impl Reader<'_> {
         if !shard.has_others() {
             return Ok(());
         }
-        match self.handle_gone_to(session, handle) {
+        match self.shard_handle_moved_to(session, handle) {
             Some(to) => Err(shard.elsewhere(to)),
             None => self.check_handle_not_moving(session, handle),
         }
@@ -221,14 +221,14 @@ impl Reader<'_> {
 
     /// The transaction that moved a key's owner away; 0: none.
     fn departure_transaction(&self, s3_key: &str) -> FsResult<u128> {
-        match self.0.get(&key(OWNER, &[s3_key.as_bytes()])) {
+        match self.0.get(&key(KEY_OWNER_TABLE, &[s3_key.as_bytes()])) {
             Some(v) if v.len() > 8 => u128_at(&v, 8),
             _ => Ok(0),
         }
     }
 
     pub(crate) fn provenance(&self, inode: InodeId) -> FsResult<Option<Provenance>> {
-        let record = self.0.get(&key(PROVENANCE, &[&be(inode.0)]));
+        let record = self.0.get(&key(PROVENANCE_TABLE, &[&be(inode.0)]));
         record.map(|v| codec::decode(&v).map_err(|_| corrupt("provenance"))).transpose()
     }
 
@@ -255,7 +255,7 @@ impl Reader<'_> {
 
     /// Messages in the outbox, oldest first.
     pub fn messages(&self, limit: usize) -> FsResult<Vec<OutboxMessage>> {
-        let all = self.scan_prefix(&[OUTBOX], None, limit);
+        let all = self.scan_prefix(&[OUTBOX_TABLE], None, limit);
         all.iter().map(|(_, v)| codec::decode(v).map_err(|_| corrupt("message"))).collect()
     }
 
@@ -278,21 +278,23 @@ impl Reader<'_> {
 
     /// Whether any prepared transaction hasn't ended.
     pub fn has_prepared(&self) -> bool {
-        self.any_with_prefix(&[PREPARED])
+        self.any_with_prefix(&[PREPARED_TX_TABLE])
     }
 
     /// Whether the leader has transactions or messages to work on.
     pub fn has_transfers(&self) -> bool {
-        [PREPARED, COMMITTED, OUTBOX].iter().any(|table| self.any_with_prefix(&[*table]))
+        [PREPARED_TX_TABLE, COMMITTED_TX_TABLE, OUTBOX_TABLE]
+            .iter()
+            .any(|table| self.any_with_prefix(&[*table]))
     }
 
     /// An inode and all that is below it, directories before their entries.
     fn subtree(&self, root: &Inode) -> FsResult<Vec<InodeId>> {
         let mut all = vec![root.id];
         if root.is_dir() {
-            all.extend(self.walk_on(&mut Walk::below(root.id), INODES_MAX)?);
+            all.extend(self.continue_walk(&mut Walk::below(root.id), MOVED_INODES_MAX)?);
         }
-        match all.len() <= INODES_MAX {
+        match all.len() <= MOVED_INODES_MAX {
             true => Ok(all),
             false => Err(FsError::CrossDevice),
         }
@@ -326,11 +328,13 @@ impl Reader<'_> {
             }
             let mut origin = self.provenance(id)?.unwrap_or_default();
             if origin.object.is_none() {
-                let remote = |b: &Backing| Remote { key: b.key.clone(), known_as: id, tx };
+                let remote =
+                    |b: &Backing| ObjectInOtherShard { key: b.key.clone(), known_as: id, tx };
                 origin.object = n.layout.backing.as_ref().map(remote);
             }
             let mut handles = Vec::new();
-            for (k, v) in self.scan_prefix(&key(OPEN, &[&be(id.0)]), None, usize::MAX) {
+            for (k, v) in self.scan_prefix(&key(INODE_HANDLE_TABLE, &[&be(id.0)]), None, usize::MAX)
+            {
                 let (handle, session) = (HandleId(u64_at(&k, 9)?), SessionId(u64_at(&v, 0)?));
                 handles.extend(self.handle(session, handle)?.map(|h| (handle, h)));
                 if payload.sessions.iter().all(|(s, ..)| *s != session)
@@ -363,10 +367,10 @@ impl Ctx<'_> {
             return Ok(OpOutcome::Done);
         }
         self.read().refuse_in_shutdown()?;
-        self.read().check_here(p.parent, &p.name)?;
+        self.read().check_name_in_this_shard(p.parent, &p.name)?;
         let dir = self.read().dir_inode(p.parent)?;
         self.read().check_names(&dir, SessionId(0))?;
-        let root = self.read().existing_holder(p.parent, &p.name)?;
+        let root = self.read().existing_name_owner(p.parent, &p.name)?;
         self.read().check_outside_volumes(&dir, &p.name)?;
         if root.dir.as_ref().is_some_and(|d| d.incomplete > 0) {
             return Err(crate::again(crate::why::LISTING));
@@ -390,7 +394,7 @@ impl Ctx<'_> {
             }
             self.read().check_undelegated(&n)?;
         }
-        if inline_bytes > INLINE_BYTES_MAX {
+        if inline_bytes > MOVED_INLINE_BYTES_MAX {
             return Err(crate::again(crate::why::INLINE_DATA));
         }
         // R69: clients must remove the inodes and the name from their caches before the other shard
@@ -401,7 +405,7 @@ impl Ctx<'_> {
             self.set_moving(id, true)?;
         }
         let prepared = Prepared { to: p.to, root: root.id, since: self.now };
-        self.kv.put(&key(PREPARED, &[&p.tx.to_be_bytes()]), &codec::encode(&prepared));
+        self.kv.put(&key(PREPARED_TX_TABLE, &[&p.tx.to_be_bytes()]), &codec::encode(&prepared));
         Ok(OpOutcome::Done)
     }
 
@@ -416,9 +420,9 @@ impl Ctx<'_> {
     }
 
     /// Ends a transaction that was prepared here.
-    pub(crate) fn finish(&mut self, tx: u128, committed: bool) -> FsResult<()> {
+    pub(crate) fn finish_transaction(&mut self, tx: u128, committed: bool) -> FsResult<()> {
         let Some(p) = self.read().prepared(tx)? else { return Ok(()) };
-        self.kv.delete(&key(PREPARED, &[&tx.to_be_bytes()]));
+        self.kv.delete(&key(PREPARED_TX_TABLE, &[&tx.to_be_bytes()]));
         let Some(root) = self.read().find_inode(p.root)? else { return Ok(()) };
         let all = self.read().subtree(&root)?;
         if !committed {
@@ -431,23 +435,25 @@ impl Ctx<'_> {
             named.extend(n.map(|n| self.read().target_key(&n)).transpose()?.flatten());
         }
         for id in all.into_iter().rev() {
-            self.forget_moved(id, p.to, tx)?;
+            self.delete_moved_inode(id, p.to, tx)?;
         }
         self.touch_dir(parent, -i32::from(is_dir))?;
-        named.iter().try_for_each(|s3_key| self.reconsider(s3_key))
+        named.iter().try_for_each(|s3_key| self.update_delete_decision(s3_key))
     }
 
     /// Deletes an inode that has moved to another shard. Remembers that shard, and keeps the
     /// inode's object.
-    fn forget_moved(&mut self, id: InodeId, to: u8, tx: u128) -> FsResult<()> {
+    fn delete_moved_inode(&mut self, id: InodeId, to: u8, tx: u128) -> FsResult<()> {
         let Some(n) = self.read().find_inode(id)? else { return Ok(()) };
-        for (k, v) in self.read().scan_prefix(&key(OPEN, &[&be(id.0)]), None, usize::MAX) {
+        for (k, v) in
+            self.read().scan_prefix(&key(INODE_HANDLE_TABLE, &[&be(id.0)]), None, usize::MAX)
+        {
             let (handle, session) = (HandleId(u64_at(&k, 9)?), SessionId(u64_at(&v, 0)?));
-            self.kv.delete(&key(HANDLE, &[&be(handle.0)]));
-            self.kv.delete(&key(SESSION_HANDLE, &[&be(session.0), &be(id.0), &be(handle.0)]));
-            self.kv.delete(&key(SESSION_LOCK, &[&be(session.0), &be(id.0)]));
+            self.kv.delete(&key(HANDLE_TABLE, &[&be(handle.0)]));
+            self.kv.delete(&key(SESSION_HANDLE_TABLE, &[&be(session.0), &be(id.0), &be(handle.0)]));
+            self.kv.delete(&key(SESSION_LOCK_TABLE, &[&be(session.0), &be(id.0)]));
             self.kv.delete(&k);
-            self.kv.put(&key(GONE_HANDLE, &[&be(session.0), &be(handle.0)]), &[to]);
+            self.kv.put(&key(MOVED_HANDLE_TABLE, &[&be(session.0), &be(handle.0)]), &[to]);
             self.update_session(session, |s| s.handles = s.handles.saturating_sub(1))?;
         }
         self.put_locks(id, &[])?;
@@ -460,21 +466,23 @@ impl Ctx<'_> {
             state = Some((self.read().key_state_or_owner(&at)?, at));
         }
         self.delete_entry(n.parent, &n.name);
-        self.kv.delete(&key(PROVENANCE, &[&be(id.0)]));
-        self.erase(n)?;
+        self.kv.delete(&key(PROVENANCE_TABLE, &[&be(id.0)]));
+        self.delete_inode_records(n)?;
         if let Some((state, at)) = state {
             self.put_key(&at, &state)?;
-            self.kv
-                .put(&key(OWNER, &[at.as_bytes()]), &[&be(id.0)[..], &tx.to_be_bytes()].concat());
+            self.kv.put(
+                &key(KEY_OWNER_TABLE, &[at.as_bytes()]),
+                &[&be(id.0)[..], &tx.to_be_bytes()].concat(),
+            );
         }
-        self.kv.put(&key(GONE, &[&be(id.0)]), &[to]);
+        self.kv.put(&key(MOVED_INODE_TABLE, &[&be(id.0)]), &[to]);
         Ok(())
     }
 
     /// Returns whether a transaction was committed here, for the shard that prepared it. `false`:
     /// it never will be.
-    pub(crate) fn decide(&mut self, tx: u128) -> bool {
-        let committed = self.kv.get(&key(COMMITTED, &[&tx.to_be_bytes()])).is_some();
+    pub(crate) fn decide_transaction(&mut self, tx: u128) -> bool {
+        let committed = self.kv.get(&key(COMMITTED_TX_TABLE, &[&tx.to_be_bytes()])).is_some();
         if !committed {
             // Aborts all transactions that began before this command. The others begin again.
             self.kv.set_counter(Counter::OldestTransaction, self.sequence);
@@ -484,7 +492,7 @@ impl Ctx<'_> {
 
     /// Forgets committed transactions, after the shards that prepared them have the result.
     pub(crate) fn forget_committed(&mut self, txs: &[u128]) {
-        txs.iter().for_each(|tx| self.kv.delete(&key(COMMITTED, &[&tx.to_be_bytes()])));
+        txs.iter().for_each(|tx| self.kv.delete(&key(COMMITTED_TX_TABLE, &[&tx.to_be_bytes()])));
     }
 
     /// Commits a rename that another shard prepared.
@@ -508,7 +516,7 @@ impl Ctx<'_> {
             return Err(crate::again(crate::why::MOVING));
         }
         self.read().refuse_in_shutdown()?;
-        self.read().check_place(dir, name)?;
+        self.read().check_name_usable_here(dir, name)?;
         let parent = self.read().dir_inode(dir)?;
         if parent.nlink == 0 {
             return Err(FsError::NotFound);
@@ -525,7 +533,7 @@ impl Ctx<'_> {
             None => None,
         };
         if let Some(t) = &target {
-            self.read().check_replaced(session, first.inode.is_dir(), t)?;
+            self.read().check_rename_target(session, first.inode.is_dir(), t)?;
         }
         for t in &payload.inodes {
             if self.read().find_inode(t.inode.id)?.is_some() {
@@ -543,7 +551,7 @@ impl Ctx<'_> {
             let place = if t.inode.id == root { Some(to) } else { None };
             self.install_moved_inode(payload.from, t, place, &payload.sessions)?;
         }
-        self.note_depth(dir, name.len() + below)?;
+        self.raise_max_key_length(dir, name.len() + below)?;
         self.touch_dir(dir, i32::from(is_dir))?;
         if let Some(t) = target {
             self.drop_name(t.id, Some(&new_key))?;
@@ -551,8 +559,8 @@ impl Ctx<'_> {
                 self.update(dir, |d| d.nlink = d.nlink.saturating_sub(1))?;
             }
         }
-        self.reconsider(&new_key)?;
-        self.kv.put(&key(COMMITTED, &[&tx.to_be_bytes()]), &[payload.from]);
+        self.update_delete_decision(&new_key)?;
+        self.kv.put(&key(COMMITTED_TX_TABLE, &[&tx.to_be_bytes()]), &[payload.from]);
         self.kv.next(Counter::Renames)?;
         Ok(OpOutcome::Done)
     }
@@ -572,7 +580,7 @@ impl Ctx<'_> {
         n.set_has_xattrs(false);
         if let Some(Place { dir, name }) = place {
             (n.parent, n.name) = (dir, name.to_vec());
-            n.touch(self.now);
+            n.advance_ctime(self.now);
         }
         if n.is_file() {
             // The link tag of a found file is only useful in the old shard.
@@ -585,7 +593,7 @@ impl Ctx<'_> {
         // The inode's data on nodes may be older than any cut-off, so it is saved with sequence 0
         // (R24).
         let sequence = std::mem::take(&mut self.sequence);
-        let saved = self.save(Loaded::created(n));
+        let saved = self.save(LoadedInode::created(n));
         self.sequence = sequence;
         saved?;
 
@@ -598,12 +606,12 @@ impl Ctx<'_> {
             // The inode came back, and its object never left.
             origin.object = None;
         }
-        self.kv.put(&key(PROVENANCE, &[&be(id.0)]), &codec::encode(&origin));
-        self.kv.delete(&key(GONE, &[&be(id.0)]));
+        self.kv.put(&key(PROVENANCE_TABLE, &[&be(id.0)]), &codec::encode(&origin));
+        self.kv.delete(&key(MOVED_INODE_TABLE, &[&be(id.0)]));
 
         let mut writers_ended = false;
         for (handle, h) in t.handles {
-            self.kv.delete(&key(GONE_HANDLE, &[&be(h.session.0), &be(handle.0)]));
+            self.kv.delete(&key(MOVED_HANDLE_TABLE, &[&be(h.session.0), &be(handle.0)]));
             if !self.read().session_exists(h.session)? {
                 let known = sessions.iter().find(|(session, ..)| *session == h.session);
                 match known.filter(|_| !own.is_first()) {
@@ -617,48 +625,59 @@ impl Ctx<'_> {
                 }
             }
             self.put_handle(handle, &h);
-            self.kv.put(&key(OPEN, &[&be(id.0), &be(handle.0)]), &be(h.session.0));
+            self.kv.put(&key(INODE_HANDLE_TABLE, &[&be(id.0), &be(handle.0)]), &be(h.session.0));
             self.update_session(h.session, |s| s.handles += 1)?;
         }
         let locks: Vec<LockedRange> =
             t.locks.into_iter().filter(|l| self.read().session_has_open(l.session, id)).collect();
         for lock in &locks {
-            self.kv.put(&key(SESSION_LOCK, &[&be(lock.session.0), &be(id.0)]), &[]);
+            self.kv.put(&key(SESSION_LOCK_TABLE, &[&be(lock.session.0), &be(id.0)]), &[]);
         }
         self.put_locks(id, &locks)?;
-        if writers_ended { self.fence(id) } else { Ok(()) }
+        if writers_ended { self.fence_generation(id) } else { Ok(()) }
     }
 
     /// Releases an object at a key of another shard, which then deletes it.
-    pub(crate) fn release_elsewhere(&mut self, s3_key: &str, inode: InodeId) -> FsResult<()> {
+    pub(crate) fn release_object_in_other_shard(
+        &mut self,
+        s3_key: &str,
+        inode: InodeId,
+    ) -> FsResult<()> {
         let shard = self.read().shard()?;
         if !shard.has_others() {
             return Ok(());
         }
         let Some(mut origin) = self.read().provenance(inode)? else { return Ok(()) };
         let Some(object) = origin.object.take_if(|o| o.key == s3_key) else { return Ok(()) };
-        self.kv.put(&key(PROVENANCE, &[&be(inode.0)]), &codec::encode(&origin));
+        self.kv.put(&key(PROVENANCE_TABLE, &[&be(inode.0)]), &codec::encode(&origin));
         self.send(of_key(&object.key, shard.count), object.released())
     }
 
     /// Takes an object at another shard's key from an inode that is given up.
-    pub(crate) fn take_object_elsewhere(&mut self, inode: InodeId) -> FsResult<Option<Remote>> {
+    pub(crate) fn take_object_in_other_shard(
+        &mut self,
+        inode: InodeId,
+    ) -> FsResult<Option<ObjectInOtherShard>> {
         let Some(mut provenance) = self.read().provenance(inode)? else { return Ok(None) };
         let object = provenance.object.take();
-        self.kv.put(&key(PROVENANCE, &[&be(inode.0)]), &codec::encode(&provenance));
+        self.kv.put(&key(PROVENANCE_TABLE, &[&be(inode.0)]), &codec::encode(&provenance));
         Ok(object)
     }
 
-    /// Gives the object from [`Self::take_object_elsewhere`] to another inode, or releases it.
-    pub(crate) fn inherit_object(&mut self, inode: InodeId, object: Remote) -> FsResult<()> {
+    /// Gives the object from [`Self::take_object_in_other_shard`] to another inode, or releases it.
+    pub(crate) fn inherit_object(
+        &mut self,
+        inode: InodeId,
+        object: ObjectInOtherShard,
+    ) -> FsResult<()> {
         let n = self.read().inode(inode)?;
         if n.layout.backing.as_ref().is_none_or(|b| b.key != object.key) {
             let to = of_key(&object.key, self.read().shard()?.count);
             return self.send(to, object.released());
         }
-        self.kv.delete(&key(OWNER, &[object.key.as_bytes()]));
+        self.kv.delete(&key(KEY_OWNER_TABLE, &[object.key.as_bytes()]));
         let provenance = Provenance { known_to: Vec::new(), object: Some(object) };
-        self.kv.put(&key(PROVENANCE, &[&be(inode.0)]), &codec::encode(&provenance));
+        self.kv.put(&key(PROVENANCE_TABLE, &[&be(inode.0)]), &codec::encode(&provenance));
         Ok(())
     }
 
@@ -670,22 +689,26 @@ impl Ctx<'_> {
             self.set_owner(s3_key, inode);
             return Ok(());
         }
-        let object = Some(Remote { key: s3_key.to_owned(), known_as: LOADED, tx: 0 });
+        let object = Some(ObjectInOtherShard {
+            key: s3_key.to_owned(),
+            known_as: OWNER_IN_OTHER_SHARD,
+            tx: 0,
+        });
         let provenance = Provenance { known_to: Vec::new(), object };
-        self.kv.put(&key(PROVENANCE, &[&be(inode.0)]), &codec::encode(&provenance));
+        self.kv.put(&key(PROVENANCE_TABLE, &[&be(inode.0)]), &codec::encode(&provenance));
         Ok(())
     }
 
     /// The counterpart: notes the object at a key of this shard, for a loaded inode of another
     /// shard.
-    pub(crate) fn load_object_elsewhere(&mut self, s3_key: &str, etag: &str) -> FsResult<()> {
+    pub(crate) fn load_object_of_other_shard(&mut self, s3_key: &str, etag: &str) -> FsResult<()> {
         let shard = self.read().shard()?;
         if of_key(s3_key, shard.count) != shard.own || self.read().owner_of(s3_key)?.is_some() {
             return Ok(());
         }
         let state = self.read().key_state_or_owner(s3_key)?;
-        self.set_owner(s3_key, LOADED);
-        self.put_key(s3_key, &KeyState { expected: Expected::Etag(etag.to_owned()), ..state })
+        self.set_owner(s3_key, OWNER_IN_OTHER_SHARD);
+        self.put_key(s3_key, &KeyState { expected: ExpectedObject::Etag(etag.to_owned()), ..state })
     }
 
     /// Tells the shards that know where an inode went that it is deleted.
@@ -694,19 +717,23 @@ impl Ctx<'_> {
             return Ok(());
         }
         let Some(origin) = self.read().provenance(inode)? else { return Ok(()) };
-        self.kv.delete(&key(PROVENANCE, &[&be(inode.0)]));
+        self.kv.delete(&key(PROVENANCE_TABLE, &[&be(inode.0)]));
         origin.known_to.iter().try_for_each(|shard| self.send(*shard, Fact::Ended(inode)))
     }
 
     pub(crate) fn send(&mut self, to: u8, fact: Fact) -> FsResult<()> {
         let number = self.kv.next(Counter::NextMessage)?;
         let message = OutboxMessage { number, to, fact };
-        self.kv.put(&key(OUTBOX, &[&be(number)]), &codec::encode(&message));
+        self.kv.put(&key(OUTBOX_TABLE, &[&be(number)]), &codec::encode(&message));
         Ok(())
     }
 
     /// Takes messages of another shard, in the order of their numbers, each once.
-    pub(crate) fn take_messages(&mut self, from: u8, messages: &[OutboxMessage]) -> FsResult<()> {
+    pub(crate) fn apply_shard_messages(
+        &mut self,
+        from: u8,
+        messages: &[OutboxMessage],
+    ) -> FsResult<()> {
         for message in messages {
             // While an inode is on its way, its state here may be outdated: wait for the end of the
             // transaction.
@@ -718,7 +745,7 @@ impl Ctx<'_> {
                 Fact::Ended(_) => {}
             }
         }
-        let place = key(TAKEN, &[&[from]]);
+        let place = key(LAST_RECEIVED_TABLE, &[&[from]]);
         let mut last = self.kv.get(&place).map_or(Ok(0), |v| u64_at(&v, 0))?;
         for message in messages {
             if message.number <= last {
@@ -726,7 +753,7 @@ impl Ctx<'_> {
             }
             last = message.number;
             match &message.fact {
-                Fact::Ended(inode) => self.kv.delete(&key(GONE, &[&be(inode.0)])),
+                Fact::Ended(inode) => self.kv.delete(&key(MOVED_INODE_TABLE, &[&be(inode.0)])),
                 Fact::Closed(session, handle) => self.close_or_forward(*session, *handle)?,
                 Fact::Released { key: s3_key, inode, tx } => {
                     if self.read().departure_transaction(s3_key)? != *tx {
@@ -735,7 +762,7 @@ impl Ctx<'_> {
                     let backing =
                         self.read().find_inode(*inode)?.and_then(|n| n.layout.backing.clone());
                     if backing.is_none_or(|b| b.key != *s3_key) {
-                        self.retire(s3_key, *inode)?;
+                        self.release_key(s3_key, *inode)?;
                     }
                 }
             }
@@ -745,7 +772,7 @@ impl Ctx<'_> {
     }
 
     /// Deletes messages that other shards have taken.
-    pub(crate) fn messages_taken(&mut self, numbers: &[u64]) {
-        numbers.iter().for_each(|n| self.kv.delete(&key(OUTBOX, &[&be(*n)])));
+    pub(crate) fn delete_delivered_messages(&mut self, numbers: &[u64]) {
+        numbers.iter().for_each(|n| self.kv.delete(&key(OUTBOX_TABLE, &[&be(*n)])));
     }
 }

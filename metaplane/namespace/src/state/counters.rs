@@ -2,7 +2,7 @@
 
 use crate::Reader;
 use crate::state::kv::Kv;
-use crate::state::tables::{META, corrupt};
+use crate::state::tables::{COUNTER_TABLE, corrupt};
 use ebb_metaplane_protocol::FsResult;
 
 /// A counter; its number is part of the format.
@@ -85,7 +85,7 @@ pub(crate) enum Counter {
 }
 
 /// Counters that count records or bytes.
-pub(crate) const COUNTED: [Counter; 11] = [
+pub(crate) const RECORD_COUNTERS: [Counter; 11] = [
     Counter::Inodes,
     Counter::UsedBytes,
     Counter::DirtyInodes,
@@ -100,7 +100,7 @@ pub(crate) const COUNTED: [Counter; 11] = [
 ];
 
 /// Counters for new numbers.
-pub(crate) const NUMBERS: [Counter; 7] = [
+pub(crate) const ID_COUNTERS: [Counter; 7] = [
     Counter::NextInode,
     Counter::NextHandle,
     Counter::NextSession,
@@ -113,7 +113,7 @@ pub(crate) const NUMBERS: [Counter; 7] = [
 impl Counter {
     /// The counter of this number, if checks and repairs cover it.
     pub(crate) fn of(number: u8) -> Option<Self> {
-        let known = COUNTED.into_iter().chain(NUMBERS);
+        let known = RECORD_COUNTERS.into_iter().chain(ID_COUNTERS);
         known.into_iter().find(|c| *c as u8 == number)
     }
 }
@@ -124,12 +124,12 @@ impl Reader<'_> {
         if let Some(known) = memo.and_then(|m| m.number(c as u8)) {
             return Ok(known);
         }
-        let value = match self.0.get(&[META, c as u8]) {
+        let value = match self.0.get(&[COUNTER_TABLE, c as u8]) {
             None => 0,
             Some(v) => u64::from_le_bytes(v.as_slice().try_into().map_err(|_| corrupt("counter"))?),
         };
         if let Some(memo) = memo {
-            memo.keep_number(c as u8, value);
+            memo.cache_counter(c as u8, value);
         }
         Ok(value)
     }
@@ -137,7 +137,7 @@ impl Reader<'_> {
 
 impl dyn Kv + '_ {
     pub(crate) fn set_counter(&mut self, c: Counter, v: u64) {
-        self.put(&[META, c as u8], &v.to_le_bytes());
+        self.put(&[COUNTER_TABLE, c as u8], &v.to_le_bytes());
     }
     /// Adds to a counter (never below zero) and returns the new value.
     pub(crate) fn add(&mut self, c: Counter, by: i64) -> FsResult<u64> {

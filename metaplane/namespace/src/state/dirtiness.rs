@@ -69,20 +69,20 @@ impl Inode {
 
     /// Notes a visible change. The ctime always rises, whatever the clock shows, and also within
     /// one log entry: clients use it to find the newer of two replies.
-    pub(crate) fn touch(&mut self, now: Time) {
+    pub(crate) fn advance_ctime(&mut self, now: Time) {
         self.ctime = now.max(Time(self.ctime.0.saturating_add(1)));
     }
 
     /// Notes a change of attributes, which S3 doesn't have yet.
-    pub(crate) fn changed(&mut self, now: Time) {
-        self.changed_at(now, now);
+    pub(crate) fn record_attr_change(&mut self, now: Time) {
+        self.record_attr_change_at(now, now);
     }
 
-    /// Like [`Self::changed`], for a change that a client has made, and already shown, at its own
+    /// Like [`Self::record_attr_change`], for a change that a client has made, and already shown, at its own
     /// time `at`.
-    pub(crate) fn changed_at(&mut self, at: Time, now: Time) {
+    pub(crate) fn record_attr_change_at(&mut self, at: Time, now: Time) {
         self.meta_version += 1;
-        self.touch(at.min(now));
+        self.advance_ctime(at.min(now));
         self.mark_dirty(now);
     }
 
@@ -120,7 +120,7 @@ impl Inode {
     }
 
     /// Whether S3 has exactly this inode at `key`.
-    pub(crate) fn is_settled_at(&self, key: &str) -> bool {
+    pub(crate) fn matches_object_at(&self, key: &str) -> bool {
         let Some(b) = &self.layout.backing else { return false };
         b.key == key
             && self.meta_version == self.stored_meta

@@ -9,19 +9,19 @@
 use crate::state::client_records::Session;
 use crate::state::inode::Inode;
 use crate::state::kv::{Kv, KvRead};
-use crate::state::tables::{INODE, META, SESSION};
+use crate::state::tables::{COUNTER_TABLE, INODE_TABLE, SESSION_TABLE};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use std::cell::RefCell;
 
 /// Room for all counters.
-const NUMBERS: usize = 64;
+const COUNTER_SLOTS: usize = 64;
 /// Maximum number of decoded inodes: a name, its directory, and another such pair.
-const INODES_MAX: usize = 4;
+const CACHED_INODES_MAX: usize = 4;
 
-type Pair = (Vec<u8>, Vec<u8>);
+type KeyValuePair = (Vec<u8>, Vec<u8>);
 
 #[derive(Clone, Copy, Default)]
-enum Number {
+enum CachedCounter {
     #[default]
     Unknown,
     /// Same as in the store.
@@ -30,24 +30,24 @@ enum Number {
 }
 
 /// The cached counters and records.
-pub struct Memo {
-    numbers: RefCell<[Number; NUMBERS]>,
+pub struct RecordCache {
+    counters: RefCell<[CachedCounter; COUNTER_SLOTS]>,
     /// The most recently used ones, oldest first.
     inodes: RefCell<Vec<Inode>>,
     session: RefCell<Option<(SessionId, Session)>>,
 }
 
-impl Memo {
+impl RecordCache {
     pub(crate) fn number(&self, number: u8) -> Option<u64> {
-        match self.numbers.borrow().get(usize::from(number)) {
-            Some(Number::Known(value) | Number::Changed(value)) => Some(*value),
+        match self.counters.borrow().get(usize::from(number)) {
+            Some(CachedCounter::Known(value) | CachedCounter::Changed(value)) => Some(*value),
             _ => None,
         }
     }
 
-    pub(crate) fn keep_number(&self, number: u8, value: u64) {
-        if let Some(known) = self.numbers.borrow_mut().get_mut(usize::from(number)) {
-            *known = Number::Known(value);
+    pub(crate) fn cache_counter(&self, number: u8, value: u64) {
+        if let Some(known) = self.counters.borrow_mut().get_mut(usize::from(number)) {
+            *known = CachedCounter::Known(value);
         }
     }
 
@@ -55,11 +55,11 @@ impl Memo {
         self.inodes.borrow().iter().find(|n| n.id == id).cloned()
     }
 
-    pub(crate) fn keep_inode(&self, inode: Inode) {
+    pub(crate) fn cache_inode(&self, inode: Inode) {
         let mut inodes = self.inodes.borrow_mut();
         match inodes.iter().position(|n| n.id == inode.id) {
             Some(at) => drop(inodes.remove(at)),
-            None if inodes.len() == INODES_MAX => drop(inodes.remove(0)),
+            None if inodes.len() == CACHED_INODES_MAX => drop(inodes.remove(0)),
             None => {}
         }
         inodes.push(inode);
@@ -69,51 +69,54 @@ impl Memo {
         self.session.borrow().as_ref().filter(|(known, _)| *known == id).map(|(_, s)| s.clone())
     }
 
-    pub(crate) fn keep_session(&self, id: SessionId, session: Session) {
+    pub(crate) fn cache_session(&self, id: SessionId, session: Session) {
         *self.session.borrow_mut() = Some((id, session));
     }
 
     /// Drops a record from the cache, because it changes in the store.
-    fn forget(&self, key: &[u8]) {
+    fn evict_record(&self, key: &[u8]) {
         let id = || key.get(1..9)?.try_into().ok().map(u64::from_be_bytes);
         match key.first() {
-            Some(&INODE) => self.inodes.borrow_mut().retain(|n| Some(n.id.0) != id()),
-            Some(&SESSION) => *self.session.borrow_mut() = None,
+            Some(&INODE_TABLE) => self.inodes.borrow_mut().retain(|n| Some(n.id.0) != id()),
+            Some(&SESSION_TABLE) => *self.session.borrow_mut() = None,
             _ => {}
         }
     }
 }
 
 /// The counter that a key belongs to.
-fn number_of(key: &[u8]) -> Option<usize> {
+fn counter_index_of(key: &[u8]) -> Option<usize> {
     match key {
-        [META, number] if usize::from(*number) < NUMBERS => Some(usize::from(*number)),
+        [COUNTER_TABLE, number] if usize::from(*number) < COUNTER_SLOTS => {
+            Some(usize::from(*number))
+        }
         _ => None,
     }
 }
 
-fn to_number(value: &[u8]) -> Option<u64> {
+fn decode_counter(value: &[u8]) -> Option<u64> {
     value.try_into().ok().map(u64::from_le_bytes)
 }
 
 /// A store with its cache.
 pub(crate) struct EntryCache<'k> {
     kv: &'k mut dyn Kv,
-    memo: Memo,
+    memo: RecordCache,
 }
 
 impl<'k> EntryCache<'k> {
     pub(crate) fn new(kv: &'k mut dyn Kv) -> Self {
-        let numbers = RefCell::new([Number::Unknown; NUMBERS]);
-        let memo = Memo { numbers, inodes: RefCell::default(), session: RefCell::default() };
+        let counters = RefCell::new([CachedCounter::Unknown; COUNTER_SLOTS]);
+        let memo =
+            RecordCache { counters, inodes: RefCell::default(), session: RefCell::default() };
         Self { kv, memo }
     }
 
     /// Writes the counters into the store, after the entry was applied.
     pub(crate) fn finish(self) {
-        for (at, number) in self.memo.numbers.into_inner().into_iter().enumerate() {
-            if let Number::Changed(value) = number {
-                self.kv.put(&[META, at as u8], &value.to_le_bytes());
+        for (at, number) in self.memo.counters.into_inner().into_iter().enumerate() {
+            if let CachedCounter::Changed(value) = number {
+                self.kv.put(&[COUNTER_TABLE, at as u8], &value.to_le_bytes());
             }
         }
     }
@@ -121,43 +124,45 @@ impl<'k> EntryCache<'k> {
 
 impl KvRead for EntryCache<'_> {
     fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
-        match number_of(key).map(|at| self.memo.numbers.borrow()[at]) {
-            Some(Number::Changed(value)) => Some(value.to_le_bytes().to_vec()),
+        match counter_index_of(key).map(|at| self.memo.counters.borrow()[at]) {
+            Some(CachedCounter::Changed(value)) => Some(value.to_le_bytes().to_vec()),
             _ => self.kv.get(key),
         }
     }
-    fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<Pair> {
+    fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<KeyValuePair> {
         debug_assert!(
-            start > &[META, 0xff][..] || end <= &[META][..],
+            start > &[COUNTER_TABLE, 0xff][..] || end <= &[COUNTER_TABLE][..],
             "a scan can't include counters: the cache may have newer ones"
         );
         self.kv.scan(start, end, limit, reverse)
     }
-    fn memo(&self) -> Option<&Memo> {
+    fn memo(&self) -> Option<&RecordCache> {
         Some(&self.memo)
     }
 }
 
 impl Kv for EntryCache<'_> {
     fn put(&mut self, key: &[u8], value: &[u8]) {
-        match (number_of(key), to_number(value)) {
-            (Some(at), Some(value)) => self.memo.numbers.get_mut()[at] = Number::Changed(value),
+        match (counter_index_of(key), decode_counter(value)) {
+            (Some(at), Some(value)) => {
+                self.memo.counters.get_mut()[at] = CachedCounter::Changed(value)
+            }
             _ => {
-                self.memo.forget(key);
+                self.memo.evict_record(key);
                 self.kv.put(key, value);
             }
         }
     }
     fn put_new(&mut self, key: &[u8], value: &[u8]) {
-        debug_assert!(number_of(key).is_none(), "a counter isn't a new record");
-        self.memo.forget(key);
+        debug_assert!(counter_index_of(key).is_none(), "a counter isn't a new record");
+        self.memo.evict_record(key);
         self.kv.put_new(key, value);
     }
     fn delete(&mut self, key: &[u8]) {
-        if let Some(at) = number_of(key) {
-            self.memo.numbers.get_mut()[at] = Number::Unknown;
+        if let Some(at) = counter_index_of(key) {
+            self.memo.counters.get_mut()[at] = CachedCounter::Unknown;
         }
-        self.memo.forget(key);
+        self.memo.evict_record(key);
         self.kv.delete(key);
     }
     fn recall(&mut self, inode: InodeId) {

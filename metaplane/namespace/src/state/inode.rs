@@ -3,7 +3,7 @@
 //! Saving an inode also updates the dirty queue and the counters, so callers can't forget them. An
 //! inode is in the queue if it has a key and S3 doesn't have it yet (I2), or while a flush of it
 //! runs. It is in its groups' tables while nodes may have bytes that S3 doesn't have
-//! ([`crate::nodes::held`]).
+//! ([`crate::nodes::dirty_end_offset`]).
 
 use crate::Reader;
 use crate::state::counters::Counter;
@@ -21,9 +21,9 @@ use std::ops::{Deref, DerefMut};
 /// Flag beside the permission bits: the inode has extended attributes ([`crate::tree::xattr`]).
 const HAS_XATTRS: u32 = 1 << 31;
 /// Flag: the inode is on its way to another metadata shard ([`crate::shards::transfer`]).
-const MOVING: u32 = 1 << 30;
+const MOVING_TO_OTHER_SHARD: u32 = 1 << 30;
 /// Flag: its object has headers or metadata of other programs (PROTOCOL R76).
-const FOREIGN: u32 = 1 << 29;
+const HAS_FOREIGN_METADATA: u32 = 1 << 29;
 /// Flag: its object was replaced or deleted outside after the file was renamed. Nodes may still
 /// have its clean bytes (PROTOCOL R36).
 const BASE_REPLACED: u32 = 1 << 28;
@@ -140,7 +140,7 @@ impl Inode {
 
     /// The object that has the whole inode, even if it is still at an old key. `None`: the inode is
     /// dirty, or has no object or no name.
-    pub(crate) fn stored(&self) -> Option<&Backing> {
+    pub(crate) fn clean_object(&self) -> Option<&Backing> {
         self.layout.backing.as_ref().filter(|_| self.phase == Phase::Clean && self.nlink > 0)
     }
     /// Whether the inode's path is a key in S3.
@@ -162,7 +162,11 @@ impl Inode {
         self.mode_and_flags = (self.mode_and_flags & !0o7777) | (mode & 0o7777);
     }
     /// Mode, owner and group of a new inode in this directory.
-    pub(crate) fn owner_below(&self, kind: FileKind, requested: Permissions) -> Permissions {
+    pub(crate) fn permissions_for_child(
+        &self,
+        kind: FileKind,
+        requested: Permissions,
+    ) -> Permissions {
         let (mode, gid) = made_in(self.mode(), self.gid, kind, requested.mode, requested.gid);
         Permissions { mode, uid: requested.uid, gid }
     }
@@ -174,17 +178,17 @@ impl Inode {
     }
 
     pub(crate) fn is_moving(&self) -> bool {
-        self.mode_and_flags & MOVING != 0
+        self.mode_and_flags & MOVING_TO_OTHER_SHARD != 0
     }
     pub(crate) fn set_moving(&mut self, moving: bool) {
-        self.set_flag(MOVING, moving);
+        self.set_flag(MOVING_TO_OTHER_SHARD, moving);
     }
 
     pub(crate) fn is_foreign(&self) -> bool {
-        self.mode_and_flags & FOREIGN != 0
+        self.mode_and_flags & HAS_FOREIGN_METADATA != 0
     }
     pub(crate) fn set_foreign(&mut self, foreign: bool) {
-        self.set_flag(FOREIGN, foreign);
+        self.set_flag(HAS_FOREIGN_METADATA, foreign);
     }
 
     pub(crate) fn is_base_replaced(&self) -> bool {
@@ -204,10 +208,10 @@ impl Inode {
     /// Whether a batch may still bring the file's inline data. A write grant, a truncate, an open,
     /// another name and a flush each end the wait.
     pub(crate) fn awaits_inline_data(&self) -> bool {
-        self.mode_and_flags & AWAITS_INLINE_DATA != 0 && self.is_untouched()
+        self.mode_and_flags & AWAITS_INLINE_DATA != 0 && self.is_never_written()
     }
     /// Whether a file has one name, and never had bytes or a write grant.
-    pub(crate) fn is_untouched(&self) -> bool {
+    pub(crate) fn is_never_written(&self) -> bool {
         self.generation == Generation(0) && self.size == 0 && self.nlink == 1
     }
     pub(crate) fn set_awaits_inline_data(&mut self, awaits: bool) {
@@ -236,7 +240,7 @@ impl Inode {
             generation: self.generation,
             content: self.layout.content,
             lineage: self.layout.lineage,
-            dirty: self.queued().is_some() || self.is_in_job(),
+            dirty: self.dirty_queue_position().is_some() || self.is_in_job(),
             xattrs: self.has_xattrs(),
             in_job: self.is_in_job(),
             volume: self.volume,
@@ -249,7 +253,7 @@ impl Inode {
     }
 
     /// The inode's place in the dirty queue.
-    pub(crate) fn queued(&self) -> Option<(Time, u8)> {
+    pub(crate) fn dirty_queue_position(&self) -> Option<(Time, u8)> {
         let flushing = matches!(self.phase, Phase::Sealing(_) | Phase::Flushing(_));
         // After its first spill, a job's file is flushed like others. A store that lands late may
         // replace its base, and only the next flush finds that (R89).
@@ -261,13 +265,13 @@ impl Inode {
 
     /// End of the range in which nodes may have data of the file. Notices go to the primaries of
     /// that range.
-    pub(crate) fn reach(&self) -> u64 {
+    pub(crate) fn end_offset_on_nodes(&self) -> u64 {
         self.alloc_limit
             .max(self.layout.backing.as_ref().map_or(self.layout.inline_bytes.into(), |b| b.length))
     }
 
     /// Bytes that count as used: those of regular files.
-    pub(crate) fn used(&self) -> u64 {
+    pub(crate) fn used_bytes(&self) -> u64 {
         if self.is_file() { self.size } else { 0 }
     }
 }
@@ -275,7 +279,7 @@ impl Inode {
 /// A loaded inode, with what it contributed to the dirty queue, the tables and the counters when it
 /// was loaded. [`Ctx::save`] applies the difference.
 #[derive(Clone, Debug)]
-pub(crate) struct Loaded {
+pub(crate) struct LoadedInode {
     inode: Inode,
     queued: Option<(Time, u8)>,
     used: u64,
@@ -284,14 +288,14 @@ pub(crate) struct Loaded {
     charge: Charge,
     inline_data: InlineCharge,
     /// The directory of its name, if it had one.
-    named_in: Option<InodeId>,
+    saved_parent: Option<InodeId>,
     saved_ctime: Time,
     is_new: bool,
 }
 
-impl Loaded {
+impl LoadedInode {
     pub(crate) fn created(inode: Inode) -> Self {
-        let (charge, named_in) = (Charge::NONE, None);
+        let (charge, saved_parent) = (Charge::NONE, None);
         Self {
             saved_ctime: inode.ctime,
             inode,
@@ -301,7 +305,7 @@ impl Loaded {
             lost: false,
             charge,
             inline_data: InlineCharge::default(),
-            named_in,
+            saved_parent,
             is_new: true,
         }
     }
@@ -311,47 +315,49 @@ impl Loaded {
         self.charge
     }
 }
-impl Deref for Loaded {
+impl Deref for LoadedInode {
     type Target = Inode;
     fn deref(&self) -> &Inode {
         &self.inode
     }
 }
-impl DerefMut for Loaded {
+impl DerefMut for LoadedInode {
     fn deref_mut(&mut self) -> &mut Inode {
         &mut self.inode
     }
 }
 
 impl Reader<'_> {
-    pub(crate) fn find_inode(&self, id: InodeId) -> FsResult<Option<Loaded>> {
+    pub(crate) fn find_inode(&self, id: InodeId) -> FsResult<Option<LoadedInode>> {
         let memo = self.0.memo();
         let inode = match memo.and_then(|m| m.inode(id)) {
             Some(known) => known,
             None => {
-                let Some(bytes) = self.0.get(&key(INODE, &[&be(id.0)])) else { return Ok(None) };
+                let Some(bytes) = self.0.get(&key(INODE_TABLE, &[&be(id.0)])) else {
+                    return Ok(None);
+                };
                 let inode: Inode = codec::decode(&bytes).map_err(|_| corrupt("inode"))?;
                 if let Some(memo) = memo {
-                    memo.keep_inode(inode.clone());
+                    memo.cache_inode(inode.clone());
                 }
                 inode
             }
         };
-        Ok(Some(Loaded {
-            queued: inode.queued(),
-            used: inode.used(),
-            held: inode.held(),
+        Ok(Some(LoadedInode {
+            queued: inode.dirty_queue_position(),
+            used: inode.used_bytes(),
+            held: inode.dirty_end_offset(),
             lost: inode.lost,
             charge: inode.charge(),
             inline_data: inode.inline_charge(),
-            named_in: (inode.nlink > 0).then_some(inode.parent),
+            saved_parent: (inode.nlink > 0).then_some(inode.parent),
             saved_ctime: inode.ctime,
             is_new: false,
             inode,
         }))
     }
     /// The inode. ESTALE if it is gone; `Again` while it is on its way to another metadata shard.
-    pub(crate) fn inode(&self, id: InodeId) -> FsResult<Loaded> {
+    pub(crate) fn inode(&self, id: InodeId) -> FsResult<LoadedInode> {
         match self.find_inode(id)? {
             Some(n) if n.is_moving() => Err(crate::again(crate::why::MOVING)),
             Some(n) => Ok(n),
@@ -359,7 +365,7 @@ impl Reader<'_> {
         }
     }
     /// The inode of a directory.
-    pub(crate) fn dir_inode(&self, id: InodeId) -> FsResult<Loaded> {
+    pub(crate) fn dir_inode(&self, id: InodeId) -> FsResult<LoadedInode> {
         let dir = self.inode(id)?;
         if !dir.is_dir() {
             return Err(FsError::NotDirectory);
@@ -367,7 +373,7 @@ impl Reader<'_> {
         Ok(dir)
     }
     /// The inode of a regular file.
-    pub(crate) fn file_inode(&self, id: InodeId) -> FsResult<Loaded> {
+    pub(crate) fn file_inode(&self, id: InodeId) -> FsResult<LoadedInode> {
         let file = self.inode(id)?;
         match file.kind {
             FileKind::File => Ok(file),
@@ -400,11 +406,11 @@ impl Ctx<'_> {
         if n >= InodeId::counter_end(incarnation) {
             return Err(FsError::NoSpace);
         }
-        let shard = self.read().origin_of_new(n, parent, kind)?;
+        let shard = self.read().shard_bits_for_new_inode(n, parent, kind)?;
         Ok(InodeId::new(pool << 8 | shard, incarnation, n))
     }
 
-    pub(crate) fn save(&mut self, mut n: Loaded) -> FsResult<()> {
+    pub(crate) fn save(&mut self, mut n: LoadedInode) -> FsResult<()> {
         if n.is_new {
             let in_job = self.read().belongs_to_job(&n)?;
             n.set_in_job(in_job);
@@ -416,30 +422,30 @@ impl Ctx<'_> {
         if n.is_new || n.ctime != n.saved_ctime {
             n.last.note_change(self.made_at);
         }
-        if n.named_in != Some(n.parent) {
-            n.volume = self.read().stamp_for(&n)?;
+        if n.saved_parent != Some(n.parent) {
+            n.volume = self.read().expected_volume_of(&n)?;
             // Only a repair moves a directory into another volume.
             if n.is_dir() && !n.is_new && n.volume != n.charge.volume {
-                self.begin_pass();
+                self.begin_volume_pass();
             }
         }
-        let Loaded { inode, queued, used, held, lost, charge, inline_data, is_new, .. } = n;
+        let LoadedInode { inode, queued, used, held, lost, charge, inline_data, is_new, .. } = n;
         debug_assert!(inode.generation >= inode.layout.clean_generation);
         let id = be(inode.id.0);
-        let now_queued = inode.queued();
+        let now_queued = inode.dirty_queue_position();
         if queued != now_queued {
             if let Some((since, _)) = queued {
-                self.kv.delete(&key(DIRTY, &[&be_time(since), &id]));
+                self.kv.delete(&key(DIRTY_QUEUE_TABLE, &[&be_time(since), &id]));
             }
             if let Some((since, stage)) = now_queued {
-                self.kv.put_new(&key(DIRTY, &[&be_time(since), &id]), &[stage]);
+                self.kv.put_new(&key(DIRTY_QUEUE_TABLE, &[&be_time(since), &id]), &[stage]);
             }
             self.kv.add(
                 Counter::DirtyInodes,
                 i64::from(now_queued.is_some()) - i64::from(queued.is_some()),
             )?;
         }
-        self.note_held(inode.id, held, inode.held())?;
+        self.update_pg_dirty_table(inode.id, held, inode.dirty_end_offset())?;
         debug_assert!(
             inode.layout.inline_data.0.is_empty()
                 && !(inode.has_inline_data() && inode.layout.backing.is_some())
@@ -448,11 +454,12 @@ impl Ctx<'_> {
         if inode.lost != lost {
             self.kv.add(Counter::LostFiles, i64::from(inode.lost) - i64::from(lost))?;
         }
-        if inode.used() != used {
-            self.kv.add(Counter::UsedBytes, (inode.used() as i64).wrapping_sub(used as i64))?;
+        if inode.used_bytes() != used {
+            self.kv
+                .add(Counter::UsedBytes, (inode.used_bytes() as i64).wrapping_sub(used as i64))?;
         }
-        self.accounts().recharge(charge, inode.charge())?;
-        let (place, record) = (key(INODE, &[&id]), codec::encode(&inode));
+        self.accounts().replace_inode_charge(charge, inode.charge())?;
+        let (place, record) = (key(INODE_TABLE, &[&id]), codec::encode(&inode));
         if is_new {
             self.kv.add(Counter::Inodes, 1)?;
             self.kv.put_new(&place, &record);
@@ -460,36 +467,36 @@ impl Ctx<'_> {
             self.kv.put(&place, &record);
         }
         if let Some(memo) = self.kv.memo() {
-            memo.keep_inode(inode);
+            memo.cache_inode(inode);
         }
         Ok(())
     }
 
     /// Deletes an inode: record, queue and counters.
-    pub(crate) fn erase(&mut self, mut n: Loaded) -> FsResult<()> {
+    pub(crate) fn delete_inode_records(&mut self, mut n: LoadedInode) -> FsResult<()> {
         let id = be(n.id.0);
         if let Some((since, _)) = n.queued {
-            self.kv.delete(&key(DIRTY, &[&be_time(since), &id]));
+            self.kv.delete(&key(DIRTY_QUEUE_TABLE, &[&be_time(since), &id]));
             self.kv.add(Counter::DirtyInodes, -1)?;
         }
-        self.note_held(n.inode.id, n.held, None)?;
+        self.update_pg_dirty_table(n.inode.id, n.held, None)?;
         self.update_inline_table(n.inode.id, n.inline_data, InlineCharge::default())?;
         self.kv.add(Counter::LostFiles, -i64::from(n.lost))?;
-        self.accounts().recharge(n.charge, Charge::NONE)?;
+        self.accounts().replace_inode_charge(n.charge, Charge::NONE)?;
         self.kv.add(Counter::UsedBytes, (n.used as i64).wrapping_neg())?;
         self.kv.add(Counter::Inodes, -1)?;
         if let Some(file) = n.inode.link_of() {
-            self.kv.delete(&key(LINK, &[&be(file.0), &id]));
+            self.kv.delete(&key(HARD_LINK_TABLE, &[&be(file.0), &id]));
         }
-        self.unjoin(&mut n.inode);
+        self.unregister_link_tag(&mut n.inode);
         if n.has_xattrs() {
-            self.kv.delete(&key(XATTR, &[&id]));
+            self.kv.delete(&key(XATTR_TABLE, &[&id]));
         }
         if n.nlink == 0 {
-            self.kv.delete(&key(LINGERING, &[&id]));
+            self.kv.delete(&key(UNLINKED_LEASED_TABLE, &[&id]));
         }
         self.forget_provenance(n.id)?;
-        self.kv.delete(&key(INODE, &[&id]));
+        self.kv.delete(&key(INODE_TABLE, &[&id]));
         Ok(())
     }
 }

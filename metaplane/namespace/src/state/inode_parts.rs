@@ -86,11 +86,11 @@ impl LastUse {
 
 /// The *weight* of a file's inline data is its size less this many bytes: the file's other records
 /// take that much space anyway.
-const FREE_BYTES: u64 = 2 << 10;
+const UNCHARGED_INLINE_BYTES: u64 = 2 << 10;
 
 /// How much inline data of this size counts toward the limit.
-pub(crate) fn weight_of(bytes: usize) -> u64 {
-    (bytes as u64).saturating_sub(FREE_BYTES)
+pub(crate) fn inline_data_weight(bytes: usize) -> u64 {
+    (bytes as u64).saturating_sub(UNCHARGED_INLINE_BYTES)
 }
 
 /// An inode's inline data, as the table and the counters account for it.
@@ -103,7 +103,7 @@ pub(crate) struct InlineCharge {
 impl InlineCharge {
     /// What the inline data adds to each counter.
     pub(crate) fn counts(self) -> [(Counter, i64); 2] {
-        let weight = weight_of(self.bytes as usize) as i64;
+        let weight = inline_data_weight(self.bytes as usize) as i64;
         [(Counter::InlineBytes, weight), (Counter::JobInlineBytes, weight * i64::from(self.in_job))]
     }
 }
@@ -136,6 +136,6 @@ pub(crate) struct Usage {
 }
 
 /// Rounds `end` up to whole stripes, at least one.
-pub(crate) fn whole_stripes(end: u64) -> u64 {
+pub(crate) fn round_up_to_stripes(end: u64) -> u64 {
     end.max(1).div_ceil(STRIPE_BYTES) * STRIPE_BYTES
 }

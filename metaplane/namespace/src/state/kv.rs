@@ -4,7 +4,7 @@
 //! key were absent; its owner checks for that error before it commits. Nothing applied after a
 //! failed read ever becomes durable.
 
-use crate::state::entry_cache::Memo;
+use crate::state::entry_cache::RecordCache;
 use ebb_dataplane_protocol::InodeId;
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -23,7 +23,7 @@ pub trait KvRead {
     ) -> Vec<(Vec<u8>, Vec<u8>)>;
     /// The cache of the entry that is being applied.
     #[doc(hidden)]
-    fn memo(&self) -> Option<&Memo> {
+    fn memo(&self) -> Option<&RecordCache> {
         None
     }
 }

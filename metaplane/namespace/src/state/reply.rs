@@ -1,6 +1,6 @@
 //! Replies and errors that commands of all folders give.
 
-use crate::limits::RETRY_MS;
+use crate::limits::RETRY_DELAY_MS;
 use ebb_metaplane_protocol::{CommandReply, FsError, FsResult};
 
 pub(crate) fn done(result: FsResult<()>) -> CommandReply {
@@ -19,5 +19,5 @@ pub(crate) fn refused(e: &FsError) -> CommandReply {
 
 /// `FsError::Again` for a reason of [`crate::why`].
 pub fn again(why: &str) -> FsError {
-    FsError::Again { retry_after_ms: RETRY_MS, why: why.into() }
+    FsError::Again { retry_after_ms: RETRY_DELAY_MS, why: why.into() }
 }

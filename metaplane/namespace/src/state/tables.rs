@@ -31,9 +31,9 @@
 //! | `t` | sequence | stamp, S3 key |
 //! | `u` | S3 key | – : no path shows the key: see [`crate::bucket::unmappable`] |
 //! | `Z` | notice | the notice |
-//! | `V` | move | [`crate::flush::walks::Move`] |
+//! | `V` | move | [`crate::flush::walks::DirRename`] |
 //! | `n` | node | boot id |
-//! | `G` | group (u16), inode | sequence since when it is there: see [`crate::nodes::held`] |
+//! | `G` | group (u16), inode | sequence since when it is there: see [`crate::nodes::dirty_end_offset`] |
 //! | `j` | job | [`crate::users::job::Job`] |
 //! | `r` | – | the user table: users and volumes |
 //! | `v` | path, with a slash at its end | its volume: see [`crate::users::volume`] |
@@ -58,53 +58,53 @@
 use crate::state::kv::{Kv, KvRead};
 use ebb_metaplane_protocol::{FsError, FsResult, Time};
 
-pub(crate) const META: u8 = b'M';
-pub(crate) const MAP: u8 = b'P';
-pub(crate) const INODE: u8 = b'I';
-pub(crate) const ENTRY: u8 = b'E';
-pub(crate) const LINK: u8 = b'N';
-pub(crate) const JOIN: u8 = b'J';
-pub(crate) const DIRTY: u8 = b'D';
-pub(crate) const SESSION: u8 = b'S';
-pub(crate) const CLIENT: u8 = b'C';
-pub(crate) const ENDED: u8 = b'e';
-pub(crate) const ENDED_SLOT: u8 = b's';
-pub(crate) const REPLY: u8 = b'R';
-pub(crate) const HANDLE: u8 = b'H';
-pub(crate) const SESSION_HANDLE: u8 = b'h';
-pub(crate) const OPEN: u8 = b'O';
-pub(crate) const LOCK: u8 = b'L';
-pub(crate) const SESSION_LOCK: u8 = b'l';
-pub(crate) const XATTR: u8 = b'x';
-pub(crate) const INLINE_DATA: u8 = b'y';
-pub(crate) const OPEN_LEASE_SESSION: u8 = b'Y';
-pub(crate) const LINGERING: u8 = b'U';
-pub(crate) const OWNER: u8 = b'B';
-pub(crate) const KEY: u8 = b'K';
-pub(crate) const ATTEMPT: u8 = b'A';
-pub(crate) const UPLOAD: u8 = b'm';
-pub(crate) const TOMBSTONE: u8 = b'T';
-pub(crate) const TOMBSTONE_AGE: u8 = b't';
-pub(crate) const UNMAPPABLE: u8 = b'u';
-pub(crate) const NOTICE: u8 = b'Z';
-pub(crate) const MOVE: u8 = b'V';
-pub(crate) const NODE_BOOT: u8 = b'n';
-pub(crate) const WINDOW: u8 = b'W';
-pub(crate) const HELD: u8 = b'G';
-pub(crate) const ABANDONED: u8 = b'X';
+pub(crate) const COUNTER_TABLE: u8 = b'M';
+pub(crate) const MAP_TABLE: u8 = b'P';
+pub(crate) const INODE_TABLE: u8 = b'I';
+pub(crate) const DIR_ENTRY_TABLE: u8 = b'E';
+pub(crate) const HARD_LINK_TABLE: u8 = b'N';
+pub(crate) const LINK_TAG_TABLE: u8 = b'J';
+pub(crate) const DIRTY_QUEUE_TABLE: u8 = b'D';
+pub(crate) const SESSION_TABLE: u8 = b'S';
+pub(crate) const CLIENT_SESSION_TABLE: u8 = b'C';
+pub(crate) const ENDED_SESSION_TABLE: u8 = b'e';
+pub(crate) const ENDED_SESSION_RING_TABLE: u8 = b's';
+pub(crate) const REPLY_TABLE: u8 = b'R';
+pub(crate) const HANDLE_TABLE: u8 = b'H';
+pub(crate) const SESSION_HANDLE_TABLE: u8 = b'h';
+pub(crate) const INODE_HANDLE_TABLE: u8 = b'O';
+pub(crate) const LOCK_TABLE: u8 = b'L';
+pub(crate) const SESSION_LOCK_TABLE: u8 = b'l';
+pub(crate) const XATTR_TABLE: u8 = b'x';
+pub(crate) const INLINE_DATA_TABLE: u8 = b'y';
+pub(crate) const OPEN_LEASE_SESSION_TABLE: u8 = b'Y';
+pub(crate) const UNLINKED_LEASED_TABLE: u8 = b'U';
+pub(crate) const KEY_OWNER_TABLE: u8 = b'B';
+pub(crate) const KEY_STATE_TABLE: u8 = b'K';
+pub(crate) const NONCE_TABLE: u8 = b'A';
+pub(crate) const UPLOAD_TABLE: u8 = b'm';
+pub(crate) const TOMBSTONE_TABLE: u8 = b'T';
+pub(crate) const TOMBSTONE_AGE_TABLE: u8 = b't';
+pub(crate) const UNMAPPABLE_KEY_TABLE: u8 = b'u';
+pub(crate) const NOTICE_TABLE: u8 = b'Z';
+pub(crate) const DIR_RENAME_TABLE: u8 = b'V';
+pub(crate) const NODE_BOOT_TABLE: u8 = b'n';
+pub(crate) const DEDUP_WINDOW_TABLE: u8 = b'W';
+pub(crate) const PG_DIRTY_INODE_TABLE: u8 = b'G';
+pub(crate) const ABANDONED_STORE_TABLE: u8 = b'X';
 pub(crate) const USER_TABLE: u8 = b'r';
-pub(crate) const VOLUME_PATH: u8 = b'v';
-pub(crate) const ACCOUNT: u8 = b'Q';
-pub(crate) const LINE: u8 = b'b';
-pub(crate) const JOB: u8 = b'j';
-pub(crate) const PREPARED: u8 = b'p';
-pub(crate) const COMMITTED: u8 = b'c';
-pub(crate) const GONE: u8 = b'g';
-pub(crate) const GONE_HANDLE: u8 = b'q';
-pub(crate) const PROVENANCE: u8 = b'o';
-pub(crate) const OUTBOX: u8 = b'z';
-pub(crate) const TAKEN: u8 = b'w';
-pub(crate) const FOUNDED: u8 = b'f';
+pub(crate) const VOLUME_PATH_TABLE: u8 = b'v';
+pub(crate) const ACCOUNT_TABLE: u8 = b'Q';
+pub(crate) const BILL_LINE_TABLE: u8 = b'b';
+pub(crate) const JOB_TABLE: u8 = b'j';
+pub(crate) const PREPARED_TX_TABLE: u8 = b'p';
+pub(crate) const COMMITTED_TX_TABLE: u8 = b'c';
+pub(crate) const MOVED_INODE_TABLE: u8 = b'g';
+pub(crate) const MOVED_HANDLE_TABLE: u8 = b'q';
+pub(crate) const PROVENANCE_TABLE: u8 = b'o';
+pub(crate) const OUTBOX_TABLE: u8 = b'z';
+pub(crate) const LAST_RECEIVED_TABLE: u8 = b'w';
+pub(crate) const SHARD_GROUP_TABLE: u8 = b'f';
 
 /// A key of `table` from its parts.
 pub(crate) fn key(table: u8, parts: &[&[u8]]) -> Vec<u8> {
@@ -202,32 +202,32 @@ impl Ctx<'_> {
     pub(crate) fn read(&self) -> Reader<'_> {
         Reader(&*self.kv)
     }
-    pub(crate) fn maps(&mut self) -> Maps<'_> {
-        Maps { kv: self.kv }
+    pub(crate) fn maps(&mut self) -> MapEditor<'_> {
+        MapEditor { kv: self.kv }
     }
-    pub(crate) fn accounts(&mut self) -> Accounts<'_> {
-        Accounts { kv: self.kv, now: self.now }
+    pub(crate) fn accounts(&mut self) -> AccountEditor<'_> {
+        AccountEditor { kv: self.kv, now: self.now }
     }
 }
 
 /// Changes the cluster map: nodes, groups and their members. Has no method that changes an inode.
-pub(crate) struct Maps<'a> {
+pub(crate) struct MapEditor<'a> {
     pub(crate) kv: &'a mut dyn Kv,
 }
 
-impl Maps<'_> {
+impl MapEditor<'_> {
     pub(crate) fn read(&self) -> Reader<'_> {
         Reader(&*self.kv)
     }
 }
 
 /// Changes the limits and sums of volumes. Has no method that changes an inode.
-pub(crate) struct Accounts<'a> {
+pub(crate) struct AccountEditor<'a> {
     pub(crate) kv: &'a mut dyn Kv,
     pub(crate) now: Time,
 }
 
-impl Accounts<'_> {
+impl AccountEditor<'_> {
     pub(crate) fn read(&self) -> Reader<'_> {
         Reader(&*self.kv)
     }

@@ -3,7 +3,7 @@
 
 use crate::Reader;
 use crate::state::counters::Counter;
-use crate::state::tables::{KEY, OWNER, key};
+use crate::state::tables::{KEY_OWNER_TABLE, KEY_STATE_TABLE, key};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::job::Purpose;
 use ebb_metaplane_protocol::touches::Touches;
@@ -51,7 +51,7 @@ impl Reader<'_> {
 
     /// Whether an operation removes a name whose object, or objects below it, S3 must then delete.
     pub fn needs_delete(&self, touches: &Touches<'_>) -> bool {
-        let named = touches.removes.map(|place| self.existing_holder(place.dir, place.name));
+        let named = touches.removes.map(|place| self.existing_name_owner(place.dir, place.name));
         let Some(Ok(n)) = named else { return false };
         // A key has a record while it gets an object, or has that of a file that was replaced.
         let has_record = |s3_key: String| matches!(self.key_state(&s3_key), Ok(Some(_)));
@@ -61,7 +61,7 @@ impl Reader<'_> {
             let Some(dir) = &n.dir else { return false };
             let Ok(prefix) = self.prefix_of(n.id) else { return false };
             let has = |table| self.any_with_prefix(&key(table, &[prefix.as_bytes()]));
-            dir.incomplete > 0 || has(OWNER) || has(KEY)
+            dir.incomplete > 0 || has(KEY_OWNER_TABLE) || has(KEY_STATE_TABLE)
         };
         !n.is_in_job() && (is_stored || touches.is_rename() && has_objects_below())
     }

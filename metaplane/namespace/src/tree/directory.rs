@@ -7,7 +7,7 @@ use crate::Reader;
 use crate::limits::KEY_BYTES_MAX;
 use crate::state::counters::Counter;
 use crate::state::dirtiness::Phase;
-use crate::state::inode::{Inode, Loaded};
+use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::{Directory, Origin};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX, SessionId};
@@ -47,7 +47,7 @@ pub(crate) fn check_name(dir: InodeId, name: &[u8]) -> FsResult<()> {
         return Err(FsError::Invalid("names are UTF-8 without '/' and NUL".into()));
     }
     if dir == InodeId::ROOT && name == RESERVED {
-        return Err(crate::users::job::reserved());
+        return Err(crate::users::job::reserved_dir_error());
     }
     Ok(())
 }
@@ -65,14 +65,14 @@ impl Reader<'_> {
 
     /// The inode that a name shows.
     pub(crate) fn entry(&self, dir: InodeId, name: &[u8]) -> FsResult<Option<InodeId>> {
-        match self.0.get(&key(ENTRY, &[&be(dir.0), name])) {
+        match self.0.get(&key(DIR_ENTRY_TABLE, &[&be(dir.0), name])) {
             None => Ok(None),
             Some(v) => Ok(Some(InodeId(u64_at(&v, 0)?))),
         }
     }
 
     pub(crate) fn has_entries(&self, dir: InodeId) -> bool {
-        self.any_with_prefix(&key(ENTRY, &[&be(dir.0)]))
+        self.any_with_prefix(&key(DIR_ENTRY_TABLE, &[&be(dir.0)]))
     }
 
     /// Entries in name order after `after_name` (empty: from the start), each with the inode that
@@ -99,7 +99,7 @@ impl Reader<'_> {
         after_name: &[u8],
         limit: usize,
     ) -> FsResult<Vec<(Vec<u8>, InodeId)>> {
-        self.entries_by(dir, after_name, limit, crate::tree::link::holder_in)
+        self.entries_by(dir, after_name, limit, crate::tree::link::name_owner_in_entry)
     }
 
     fn entries_by(
@@ -109,11 +109,11 @@ impl Reader<'_> {
         limit: usize,
         inode: impl Fn(&[u8]) -> FsResult<InodeId>,
     ) -> FsResult<Vec<(Vec<u8>, InodeId)>> {
-        let prefix = key(ENTRY, &[&be(dir.0)]);
+        let prefix = key(DIR_ENTRY_TABLE, &[&be(dir.0)]);
         let from = if after_name.is_empty() {
             prefix.clone()
         } else {
-            after(&key(ENTRY, &[&be(dir.0), after_name]))
+            after(&key(DIR_ENTRY_TABLE, &[&be(dir.0), after_name]))
         };
         self.scan_prefix(&prefix, Some(&from), limit)
             .into_iter()
@@ -204,13 +204,13 @@ impl Reader<'_> {
             let Some(n) = self.find_inode(dir)? else { return Ok(None) };
             if !n.dir.as_ref().is_some_and(Directory::is_complete)
                 || check_name(dir, name).is_err()
-                || self.check_here(dir, name).is_err()
+                || self.check_name_in_this_shard(dir, name).is_err()
             {
                 return Ok(None);
             }
             match self.holder(dir, name)? {
                 Some(file) if end == s3_key.len() => {
-                    return Ok(self.is_left_over(file)?.then_some((dir, end)));
+                    return Ok(self.is_obsolete_empty_dir(file)?.then_some((dir, end)));
                 }
                 Some(next) => dir = next,
                 None => return Ok(Some((dir, end))),
@@ -222,7 +222,7 @@ impl Reader<'_> {
 
     /// Whether an inode is an empty directory that exists neither in the bucket nor for any client:
     /// an object of its name may replace it.
-    pub(crate) fn is_left_over(&self, id: InodeId) -> FsResult<bool> {
+    pub(crate) fn is_obsolete_empty_dir(&self, id: InodeId) -> FsResult<bool> {
         let Some(n) = self.find_inode(id)? else { return Ok(false) };
         let Some(d) = &n.dir else { return Ok(false) };
         let is_bare = n.layout.backing.is_none() && n.phase == Phase::Clean && id != InodeId::ROOT;
@@ -281,7 +281,7 @@ impl Reader<'_> {
         if name.len() > NAME_BYTES_MAX {
             return Err(FsError::NameTooLong);
         }
-        self.check_here(parent, name)?;
+        self.check_name_in_this_shard(parent, name)?;
         if let Some(id) = self.entry(parent, name)? {
             let n = self.inode(id)?;
             return Ok(LookupState::Found { attr: n.attr(), needs_attrs: !n.attrs_complete });
@@ -330,14 +330,18 @@ impl Reader<'_> {
 
 impl Ctx<'_> {
     pub(crate) fn put_entry(&mut self, dir: InodeId, name: &[u8], inode: InodeId) {
-        self.kv.put(&key(ENTRY, &[&be(dir.0), name]), &be(inode.0));
+        self.kv.put(&key(DIR_ENTRY_TABLE, &[&be(dir.0), name]), &be(inode.0));
     }
     pub(crate) fn delete_entry(&mut self, dir: InodeId, name: &[u8]) {
-        self.kv.delete(&key(ENTRY, &[&be(dir.0), name]));
+        self.kv.delete(&key(DIR_ENTRY_TABLE, &[&be(dir.0), name]));
     }
 
     /// Changes one inode: load, change, save.
-    pub(crate) fn update(&mut self, id: InodeId, change: impl FnOnce(&mut Loaded)) -> FsResult<()> {
+    pub(crate) fn update(
+        &mut self,
+        id: InodeId,
+        change: impl FnOnce(&mut LoadedInode),
+    ) -> FsResult<()> {
         let mut n = self.read().inode(id)?;
         change(&mut n);
         self.save(n)
@@ -349,20 +353,20 @@ impl Ctx<'_> {
         self.update(dir, |d| {
             d.nlink = d.nlink.saturating_add_signed(subdirs);
             d.mtime = now;
-            d.changed(now);
+            d.record_attr_change(now);
         })
     }
 
     /// Adds to the count of incomplete directories from `dir` up to the root.
-    pub(crate) fn add_incomplete(&mut self, dir: InodeId, by: i64) -> FsResult<()> {
-        self.walk_up(dir, |d| {
+    pub(crate) fn add_unlisted_dir_count(&mut self, dir: InodeId, by: i64) -> FsResult<()> {
+        self.update_ancestors(dir, |d| {
             d.incomplete = d.incomplete.saturating_add_signed(by);
             by != 0
         })
     }
 
     /// Updates the maximum key length of `dir` and its ancestors after a new entry.
-    pub(crate) fn note_depth(&mut self, dir: InodeId, below: usize) -> FsResult<()> {
+    pub(crate) fn raise_max_key_length(&mut self, dir: InodeId, below: usize) -> FsResult<()> {
         let mut depth = below as u32;
         let mut at = dir;
         loop {
@@ -383,7 +387,7 @@ impl Ctx<'_> {
     }
 
     /// Applies `change` to a directory and its ancestors while it returns true.
-    fn walk_up(
+    fn update_ancestors(
         &mut self,
         from: InodeId,
         mut change: impl FnMut(&mut Directory) -> bool,

@@ -9,8 +9,8 @@
 use crate::Reader;
 use crate::state::counters::Counter;
 use crate::state::dirtiness::Phase;
-use crate::state::inode::{Inode, Loaded};
-use crate::state::inode_parts::{InlineCharge, weight_of};
+use crate::state::inode::{Inode, LoadedInode};
+use crate::state::inode_parts::{InlineCharge, inline_data_weight};
 use crate::state::tables::*;
 use crate::users::quota::Account;
 use ebb_dataplane_protocol::share::has_capacity;
@@ -34,13 +34,13 @@ pub struct CrowdedInlineTable {
 
 /// The weight of the inline data of some accounts.
 #[derive(Clone, Copy, Debug, Default)]
-struct Weight {
+struct InlineDataWeight {
     stored: u64,
     /// What the holders of delegations may still send.
     reserved: u64,
 }
 
-impl Weight {
+impl InlineDataWeight {
     fn with(self, account: Option<Account>) -> Self {
         let Account { used, reserved, .. } = account.unwrap_or_default();
         Self {
@@ -51,7 +51,7 @@ impl Weight {
 
     /// Whether a user whose inline data has this weight may add `more`, in a table of `size` bytes
     /// of which `used` are used.
-    fn has_share(self, more: u64, used: u64, size: u64) -> bool {
+    fn is_within_fair_share(self, more: u64, used: u64, size: u64) -> bool {
         let more = more + self.reserved;
         has_capacity(size as usize, (used + more) as usize, (self.stored + more) as usize)
     }
@@ -75,7 +75,7 @@ impl Reader<'_> {
     /// layout was made, the layout stays without it: a newer layout exists then.
     pub fn fill_layout(&self, inode: InodeId, layout: &mut FileLayout) {
         if layout.inline_bytes > 0 {
-            let inline_data = self.0.get(&key(INLINE_DATA, &[&be(inode.0)]));
+            let inline_data = self.0.get(&key(INLINE_DATA_TABLE, &[&be(inode.0)]));
             layout.inline_data = InlineData(
                 inline_data.filter(|b| b.len() == layout.inline_bytes as usize).unwrap_or_default(),
             );
@@ -90,12 +90,16 @@ impl Reader<'_> {
     }
 
     /// The weight of the inline data in a user's jobs.
-    fn inline_weight_in_jobs_of(&self, user: UserId) -> FsResult<Weight> {
-        Ok(Weight::default().with(self.account(VolumeId::of_jobs(user))?))
+    fn inline_weight_in_jobs_of(&self, user: UserId) -> FsResult<InlineDataWeight> {
+        Ok(InlineDataWeight::default().with(self.account(VolumeId::of_jobs(user))?))
     }
 
     /// The weight of the inline data in a user's volumes and jobs.
-    fn inline_weight_of_user(&self, user_table: &UserTable, user: UserId) -> FsResult<Weight> {
+    fn inline_weight_of_user(
+        &self,
+        user_table: &UserTable,
+        user: UserId,
+    ) -> FsResult<InlineDataWeight> {
         let mut own = user_table.volumes.iter().filter(|volume| volume.owner == user);
         own.try_fold(self.inline_weight_in_jobs_of(user)?, |sum, v| {
             Ok(sum.with(self.account(v.id)?))
@@ -103,11 +107,13 @@ impl Reader<'_> {
     }
 
     /// The weight of all inline data of a volume's owner. Files outside of volumes have no owner.
-    fn inline_weight_of_owner(&self, volume: VolumeId) -> FsResult<Weight> {
+    fn inline_weight_of_owner(&self, volume: VolumeId) -> FsResult<InlineDataWeight> {
         let user_table = self.user_table()?;
         let of_table = || user_table.volumes.iter().find(|v| v.id == volume).map(|v| v.owner);
         let owner = volume.job_owner().or_else(of_table);
-        owner.map_or(Ok(Weight::default()), |owner| self.inline_weight_of_user(&user_table, owner))
+        owner.map_or(Ok(InlineDataWeight::default()), |owner| {
+            self.inline_weight_of_user(&user_table, owner)
+        })
     }
 
     /// Refuses more inline data in a directory if the table, or the owner's share of it, is full.
@@ -123,17 +129,22 @@ impl Reader<'_> {
         if dir.is_in_job() {
             let (used, size) = (self.counter(Counter::JobInlineBytes)?, INLINE_TABLE_BYTES_MAX / 2);
             let own = self.inline_weight_in_jobs_of(dir.volume.job_owner().unwrap_or_default())?;
-            if used + weight > size || !own.has_share(weight, used, size) {
+            if used + weight > size || !own.is_within_fair_share(weight, used, size) {
                 return Ok(false);
             }
         }
         let (used, size) = (self.counter(Counter::InlineBytes)?, INLINE_TABLE_BYTES_MAX);
         // The user table may be large. It isn't read if the data would fit even if one user owned
         // all inline data.
-        let all = Weight { stored: used, reserved: self.counter(Counter::ReservedInlineBytes)? };
+        let all = InlineDataWeight {
+            stored: used,
+            reserved: self.counter(Counter::ReservedInlineBytes)?,
+        };
         Ok(used + weight <= size
-            && (all.has_share(weight, used, size)
-                || self.inline_weight_of_owner(dir.volume)?.has_share(weight, used, size)))
+            && (all.is_within_fair_share(weight, used, size)
+                || self
+                    .inline_weight_of_owner(dir.volume)?
+                    .is_within_fair_share(weight, used, size)))
     }
 
     /// Whether a token's late batch may add inline data in a directory. Programs were already told
@@ -144,7 +155,7 @@ impl Reader<'_> {
         weight: u64,
         dir: &Inode,
     ) -> FsResult<bool> {
-        let fits = |own: Weight, size: u64| own.stored + weight <= size - size / 8;
+        let fits = |own: InlineDataWeight, size: u64| own.stored + weight <= size - size / 8;
         if weight == 0 {
             return Ok(true);
         }
@@ -153,7 +164,7 @@ impl Reader<'_> {
         {
             return Ok(false);
         }
-        let all = Weight { stored: self.counter(Counter::InlineBytes)?, reserved: 0 };
+        let all = InlineDataWeight { stored: self.counter(Counter::InlineBytes)?, reserved: 0 };
         Ok(fits(all, INLINE_TABLE_BYTES_MAX)
             || fits(self.inline_weight_of_owner(dir.volume)?, INLINE_TABLE_BYTES_MAX))
     }
@@ -161,7 +172,7 @@ impl Reader<'_> {
     /// The state of the table, if it would refuse inline data of the maximum size in some
     /// directory.
     pub fn crowded_inline_table(&self) -> FsResult<Option<CrowdedInlineTable>> {
-        let (more, size) = (weight_of(InlineData::BYTES_MAX), INLINE_TABLE_BYTES_MAX);
+        let (more, size) = (inline_data_weight(InlineData::BYTES_MAX), INLINE_TABLE_BYTES_MAX);
         let bytes = self.counter(Counter::InlineBytes)?;
         let in_jobs = self.counter(Counter::JobInlineBytes)?;
         if bytes < size / 4 {
@@ -171,8 +182,12 @@ impl Reader<'_> {
         let (user_table, mut largest) = (self.user_table()?, (0, UserId::OPERATOR));
         for user in user_table.users.iter().map(|user| user.id).chain([UserId::OPERATOR]) {
             let own = self.inline_weight_of_user(&user_table, user)?;
-            is_crowded |= !own.has_share(more, bytes, size)
-                || !self.inline_weight_in_jobs_of(user)?.has_share(more, in_jobs, size / 2);
+            is_crowded |= !own.is_within_fair_share(more, bytes, size)
+                || !self.inline_weight_in_jobs_of(user)?.is_within_fair_share(
+                    more,
+                    in_jobs,
+                    size / 2,
+                );
             largest = largest.max((own.stored, user));
         }
         let largest = (largest.0 > 0).then_some((largest.1, largest.0));
@@ -190,14 +205,14 @@ impl Ctx<'_> {
 
     pub(crate) fn put_inline_data(&mut self, inode: InodeId, inline_data: &InlineData) {
         if !inline_data.0.is_empty() {
-            self.kv.put_new(&key(INLINE_DATA, &[&be(inode.0)]), &inline_data.0);
+            self.kv.put_new(&key(INLINE_DATA_TABLE, &[&be(inode.0)]), &inline_data.0);
         }
     }
 
     /// Marks a file whose inline data is damaged as *lost*. Its handles become stale.
-    pub(crate) fn mark_inline_data_lost(&mut self, mut n: Loaded) -> FsResult<()> {
+    pub(crate) fn mark_inline_data_lost(&mut self, mut n: LoadedInode) -> FsResult<()> {
         if n.may_hold_dirty_data() || matches!(n.phase, Phase::Sealing(_) | Phase::Flushing(_)) {
-            return self.give_up_inode(n.id);
+            return self.abandon_inode(n.id);
         }
         (n.layout.inline_bytes, n.layout.lineage) = (0, Lineage(n.layout.lineage.0 + 1));
         (n.lost, n.phase) = (true, Phase::Clean);
@@ -214,7 +229,7 @@ impl Ctx<'_> {
         if was == is {
             return Ok(());
         }
-        let place = key(INLINE_DATA, &[&be(inode.0)]);
+        let place = key(INLINE_DATA_TABLE, &[&be(inode.0)]);
         if is.bytes == 0 {
             self.kv.delete(&place);
         } else if is.bytes < was.bytes

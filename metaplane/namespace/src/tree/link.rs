@@ -9,7 +9,7 @@
 
 use crate::Reader;
 use crate::state::dirtiness::Phase;
-use crate::state::inode::{Inode, Loaded};
+use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{Backing, ContentId, InodeId, LayoutVersion, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{LINKS_MAX, Permissions};
@@ -45,21 +45,25 @@ impl Inode {
     /// Whether it is clean and its object is current (for a further name: the file's last one).
     pub(crate) fn is_clean_copy(&self) -> bool {
         let at = self.layout.backing.as_ref().map(|b| b.key.as_str());
-        self.phase == Phase::Clean && at.is_some_and(|key| self.is_settled_at(key))
+        self.phase == Phase::Clean && at.is_some_and(|key| self.matches_object_at(key))
     }
 }
 
 impl Reader<'_> {
     /// The inode that has this name as its own: a file, or a further name of one.
     pub fn holder(&self, dir: InodeId, name: &[u8]) -> FsResult<Option<InodeId>> {
-        match self.0.get(&key(ENTRY, &[&be(dir.0), name])) {
+        match self.0.get(&key(DIR_ENTRY_TABLE, &[&be(dir.0), name])) {
             None => Ok(None),
-            Some(v) => Ok(Some(holder_in(&v)?)),
+            Some(v) => Ok(Some(name_owner_in_entry(&v)?)),
         }
     }
 
     /// Like [`Self::holder`], for an unlink, rmdir or rename: the name must exist.
-    pub(crate) fn existing_holder(&self, parent: InodeId, name: &[u8]) -> FsResult<Loaded> {
+    pub(crate) fn existing_name_owner(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+    ) -> FsResult<LoadedInode> {
         self.dir_inode(parent)?;
         if name.len() > NAME_BYTES_MAX {
             return Err(FsError::NameTooLong);
@@ -77,14 +81,14 @@ impl Reader<'_> {
 
     /// The further names of a file.
     pub fn links(&self, file: InodeId) -> FsResult<Vec<InodeId>> {
-        self.scan_prefix(&key(LINK, &[&be(file.0)]), None, LINKS_MAX as usize)
+        self.scan_prefix(&key(HARD_LINK_TABLE, &[&be(file.0)]), None, LINKS_MAX as usize)
             .iter()
             .map(|(k, _)| Ok(InodeId(u64_at(k, 9)?)))
             .collect()
     }
 
     /// A further name whose object equals the file's.
-    pub(crate) fn copied_link(&self, file: InodeId) -> FsResult<Option<InodeId>> {
+    pub(crate) fn link_with_current_copy(&self, file: InodeId) -> FsResult<Option<InodeId>> {
         for id in self.links(file)? {
             if self.find_inode(id)?.is_some_and(|link| link.is_clean_copy()) {
                 return Ok(Some(id));
@@ -95,7 +99,7 @@ impl Reader<'_> {
 }
 
 /// The inode that has an entry's name as its own.
-pub(crate) fn holder_in(entry: &[u8]) -> FsResult<InodeId> {
+pub(crate) fn name_owner_in_entry(entry: &[u8]) -> FsResult<InodeId> {
     u64_at(entry, if entry.len() > 8 { 8 } else { 0 }).map(InodeId)
 }
 
@@ -116,7 +120,7 @@ impl Ctx<'_> {
         }
         self.read().check_new_name(parent, name, false)?;
         let dir = self.read().dir_inode(parent)?;
-        self.read().check_border(&n, &dir)?;
+        self.read().check_same_volume(&n, &dir)?;
         if n.is_in_job() && !dir.is_in_job() {
             return Err(FsError::CrossDevice);
         }
@@ -126,8 +130,10 @@ impl Ctx<'_> {
             if !n.name.is_empty() {
                 return Err(FsError::NotFound);
             }
-            self.read().check_quota_naming(&n, &dir)?;
-            return self.name_file(n, parent, name.to_vec(), self.now, false).map(OpOutcome::Attr);
+            self.read().check_quota_for_tmpfile_link(&n, &dir)?;
+            return self
+                .link_tmpfile(n, parent, name.to_vec(), self.now, false)
+                .map(OpOutcome::Attr);
         }
         if n.is_in_job() {
             return Err(FsError::NotPermitted("a file in a job has one name".into()));
@@ -139,7 +145,7 @@ impl Ctx<'_> {
             return Err(crate::again(crate::why::ATTRIBUTES));
         }
         n.refuse_if_lost()?;
-        self.read().check_quota(&dir, 0, n.used())?;
+        self.read().check_quota(&dir, 0, n.used_bytes())?;
         let id = self.new_inode_id(parent, FileKind::HardLink)?;
         let mut link =
             Inode::new(id, FileKind::HardLink, parent, name, Permissions::default(), self.now);
@@ -151,19 +157,19 @@ impl Ctx<'_> {
             n.mark_dirty(self.now);
         }
         n.nlink += 1;
-        n.touch(self.now);
+        n.advance_ctime(self.now);
         let attr = n.attr();
         self.save(n)?;
-        self.put_link(Loaded::created(link))?;
+        self.put_link(LoadedInode::created(link))?;
         self.touch_dir(parent, 0)?;
-        self.note_depth(parent, name.len())?;
+        self.raise_max_key_length(parent, name.len())?;
         Ok(OpOutcome::Attr(attr))
     }
 
     /// Saves a new name of a file with its entry.
-    pub(crate) fn put_link(&mut self, link: Loaded) -> FsResult<()> {
+    pub(crate) fn put_link(&mut self, link: LoadedInode) -> FsResult<()> {
         let (parent, name) = (link.parent, link.name.clone());
-        self.kv.put(&key(LINK, &[&be(link.file_id().0), &be(link.id.0)]), &[]);
+        self.kv.put(&key(HARD_LINK_TABLE, &[&be(link.file_id().0), &be(link.id.0)]), &[]);
         self.put_entry_of(parent, &name, &link);
         self.save(link)
     }
@@ -173,20 +179,20 @@ impl Ctx<'_> {
         match n.link_of() {
             Some(file) => {
                 let both = [be(file.0), be(n.id.0)].concat();
-                self.kv.put(&key(ENTRY, &[&be(dir.0), name]), &both);
+                self.kv.put(&key(DIR_ENTRY_TABLE, &[&be(dir.0), name]), &both);
             }
             None => self.put_entry(dir, name, n.id),
         }
     }
 
     /// Removes a further name of a file, whose entry is already deleted.
-    pub(crate) fn drop_link(&mut self, link: Loaded, file: InodeId) -> FsResult<()> {
+    pub(crate) fn drop_link(&mut self, link: LoadedInode, file: InodeId) -> FsResult<()> {
         self.remove_inode(link)?;
         let now = self.now;
         match self.read().find_inode(file)? {
             Some(mut n) => {
                 n.nlink = n.nlink.saturating_sub(1).max(1);
-                n.touch(now);
+                n.advance_ctime(now);
                 self.save(n)
             }
             None => Ok(()),
@@ -196,8 +202,8 @@ impl Ctx<'_> {
     /// Moves a file whose own name was removed to one of its further names. Prefers a name whose
     /// object equals the file's, and takes that object over. Returns `false` if there is no further
     /// name.
-    pub(crate) fn take_other_name(&mut self, mut n: Loaded) -> FsResult<bool> {
-        let first = match self.read().copied_link(n.id)? {
+    pub(crate) fn move_to_other_hard_link(&mut self, mut n: LoadedInode) -> FsResult<bool> {
+        let first = match self.read().link_with_current_copy(n.id)? {
             None => self.read().links(n.id)?.first().copied(),
             Some(link) => Some(link),
         };
@@ -205,7 +211,7 @@ impl Ctx<'_> {
         let link = self.read().inode(first)?;
         let (parent, name) = (link.parent, link.name.clone());
         n.nlink -= 1;
-        n.touch(self.now);
+        n.advance_ctime(self.now);
         (n.parent, n.name) = (parent, name.clone());
         self.put_entry(parent, &name, n.id);
         let idle = matches!(n.phase, Phase::Clean | Phase::Dirty) && !n.base_lost;
@@ -213,14 +219,14 @@ impl Ctx<'_> {
         match (same, n.layout.backing.clone()) {
             (Some(theirs), Some(mine)) => {
                 // Must come before the record with the etag changes.
-                self.retire(&mine.key, n.id)?;
+                self.release_key(&mine.key, n.id)?;
                 let limit = mine.limit.min(theirs.length);
                 let at = theirs.key.clone();
                 n.layout.backing = Some(Backing { limit, ..theirs });
                 n.layout.version = LayoutVersion(n.layout.version.0 + 1);
                 let file = n.id;
                 self.save(n)?;
-                self.erase(link)?;
+                self.delete_inode_records(link)?;
                 self.set_owner(&at, file);
             }
             _ => {
@@ -246,7 +252,7 @@ impl Ctx<'_> {
 
     /// Joins an inode with others whose objects have the same link tag: they are names of one file.
     /// The first one found is the file. If it has changed since, the others get its new content.
-    pub(crate) fn join(&mut self, id: InodeId, tag: LinkTag) -> FsResult<()> {
+    pub(crate) fn merge_by_link_tag(&mut self, id: InodeId, tag: LinkTag) -> FsResult<()> {
         let mut n = self.read().inode(id)?;
         if !n.is_file() || n.phase != Phase::Clean || n.nlink != 1 || self.read().is_open(id) {
             return Ok(());
@@ -255,13 +261,13 @@ impl Ctx<'_> {
         if self.read().is_read_only()? {
             return Ok(());
         }
-        let place = key(JOIN, &[&tag.0]);
+        let place = key(LINK_TAG_TABLE, &[&tag.0]);
         let (mut first, mut content) = (None, 0);
         if let Some(v) = self.kv.get(&place) {
             content = u64_at(&v, 8)?;
             first = self.read().find_inode(InodeId(u64_at(&v, 0)?))?;
         }
-        let may = |f: &Loaded| f.is_file() && f.id != id && (1..LINKS_MAX).contains(&f.nlink);
+        let may = |f: &LoadedInode| f.is_file() && f.id != id && (1..LINKS_MAX).contains(&f.nlink);
         // A link tag must not give access to a file of another volume (R114).
         if let Some(file) = &first
             && self.read().volume_of(file)? != self.read().volume_of(&n)?
@@ -269,14 +275,14 @@ impl Ctx<'_> {
             return Ok(());
         }
         let Some(mut file) = first.filter(|f| may(f) && !f.lost) else {
-            self.unjoin(&mut n);
+            self.unregister_link_tag(&mut n);
             self.kv.put(&place, &[be(id.0), be(n.layout.content.0)].concat());
             // The file needs the tag to find its record in the join table. Regular files have no
             // other use for `target`.
             n.target = tag.0.to_vec();
             return self.save(n);
         };
-        self.unjoin(&mut n);
+        self.unregister_link_tag(&mut n);
         self.put_xattrs(&mut n, &[]);
         (n.kind, n.target, n.size) = (FileKind::HardLink, be(file.id.0).to_vec(), 0);
         n.stored_meta = n.meta_version;
@@ -290,9 +296,9 @@ impl Ctx<'_> {
     }
 
     /// Makes sure that no inode found later joins this file.
-    pub(crate) fn unjoin(&mut self, n: &mut Inode) {
+    pub(crate) fn unregister_link_tag(&mut self, n: &mut Inode) {
         if n.is_file() && !n.target.is_empty() {
-            let place = key(JOIN, &[&n.target]);
+            let place = key(LINK_TAG_TABLE, &[&n.target]);
             if self.kv.get(&place).is_some_and(|v| v.starts_with(&be(n.id.0))) {
                 self.kv.delete(&place);
             }
@@ -305,7 +311,7 @@ impl Ctx<'_> {
         let links = self.read().links(old)?;
         for &id in &links {
             let Some(mut link) = self.read().find_inode(id)? else { continue };
-            self.kv.delete(&key(LINK, &[&be(old.0), &be(id.0)]));
+            self.kv.delete(&key(HARD_LINK_TABLE, &[&be(old.0), &be(id.0)]));
             link.target = be(new.0).to_vec();
             self.put_link(link)?;
         }
@@ -323,7 +329,7 @@ impl Ctx<'_> {
         self.update(file, |n| n.nlink = 1)?;
         for id in self.read().links(file)? {
             let Some(mut link) = self.read().find_inode(id)? else { continue };
-            self.kv.delete(&key(LINK, &[&be(file.0), &be(id.0)]));
+            self.kv.delete(&key(HARD_LINK_TABLE, &[&be(file.0), &be(id.0)]));
             let (parent, name) = (link.parent, link.name.clone());
             match link.layout.backing.clone() {
                 Some(b) => {
@@ -346,7 +352,7 @@ impl Ctx<'_> {
                     self.remove_inode(link)?;
                     self.touch_dir(parent, 0)?;
                     if let Some(key) = key {
-                        self.reconsider(&key)?;
+                        self.update_delete_decision(&key)?;
                     }
                 }
             }

@@ -5,7 +5,7 @@
 
 use crate::Reader;
 use crate::state::dirtiness::Phase;
-use crate::state::inode::{Inode, Loaded};
+use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::Ctx;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::attr::Permissions;
@@ -37,24 +37,28 @@ impl Reader<'_> {
     pub(crate) fn is_key_wanted(&self, s3_key: &str) -> FsResult<bool> {
         let Some(id) = self.inode_at_key(s3_key)? else { return Ok(false) };
         let wants_none =
-            |n: Loaded| n.is_implied() && n.dir.as_ref().is_some_and(|d| d.wants_no_marker);
+            |n: LoadedInode| n.is_implied() && n.dir.as_ref().is_some_and(|d| d.wants_no_marker);
         Ok(!s3_key.ends_with('/') || !self.find_inode(id)?.is_some_and(wants_none))
     }
 }
 
 impl Ctx<'_> {
     /// Like `touch_dir`, but the directory doesn't become dirty.
-    pub(crate) fn touch_dir_only(&mut self, dir: InodeId, subdirs: i32) -> FsResult<()> {
+    pub(crate) fn touch_dir_without_dirtying(
+        &mut self,
+        dir: InodeId,
+        subdirs: i32,
+    ) -> FsResult<()> {
         let now = self.now;
         self.update(dir, |d| {
             d.nlink = d.nlink.saturating_add_signed(subdirs);
             d.mtime = now;
-            d.touch(now);
+            d.advance_ctime(now);
         })
     }
 
     /// Makes an implied directory. It has the mode and the owner of `owner`.
-    pub(crate) fn imply(
+    pub(crate) fn mkdir_without_marker(
         &mut self,
         parent: InodeId,
         name: &[u8],
@@ -63,13 +67,13 @@ impl Ctx<'_> {
         self.read().check_new_name(parent, name, true)?;
         let mut n = self.new_inode(parent, name, FileKind::Directory, owner)?;
         n.make_implied();
-        let inherited = self.read().inherited(parent)?;
+        let inherited = self.read().inherited_xattrs(parent)?;
         self.put_xattrs(&mut n, &inherited);
         let attr = n.attr();
         self.put_entry(parent, name, n.id);
-        self.save(Loaded::created(n))?;
-        self.touch_dir_only(parent, 1)?;
-        self.note_depth(parent, name.len() + 1)?;
+        self.save(LoadedInode::created(n))?;
+        self.touch_dir_without_dirtying(parent, 1)?;
+        self.raise_max_key_length(parent, name.len() + 1)?;
         Ok(OpOutcome::Attr(attr))
     }
 
@@ -80,29 +84,31 @@ impl Ctx<'_> {
         name: &[u8],
         what: Deleted,
     ) -> FsResult<OpOutcome> {
-        let n = self.read().existing_holder(parent, name)?;
+        let n = self.read().existing_name_owner(parent, name)?;
         match (what, n.is_dir()) {
             (Deleted::File(_), true) => return Err(FsError::IsDirectory),
             (Deleted::File(None), false) => {}
             (Deleted::File(Some(etag)), false) => {
-                if self.read().existing(parent, name)?.etag != etag {
+                if self.read().lookup_existing(parent, name)?.etag != etag {
                     return Err(FsError::Exists);
                 }
             }
             (_, false) => return Err(FsError::NotDirectory),
-            (Deleted::Marker, true) if self.read().has_entries(n.id) => return self.unmark(n),
+            (Deleted::Marker, true) if self.read().has_entries(n.id) => {
+                return self.delete_dir_marker(n);
+            }
             (Deleted::Implied, true) if !n.is_implied() => return Err(FsError::NotEmpty),
             (_, true) => self.read().check_removable(&n, session)?,
         }
         let key = self.read().target_key(&n)?;
         self.delete_entry(parent, name);
-        self.touch_dir_only(parent, -i32::from(n.is_dir()))?;
+        self.touch_dir_without_dirtying(parent, -i32::from(n.is_dir()))?;
         self.drop_name(n.id, key.as_deref())?;
         Ok(OpOutcome::Done)
     }
 
     /// Deletes the marker of a directory that has entries.
-    fn unmark(&mut self, mut n: Loaded) -> FsResult<OpOutcome> {
+    fn delete_dir_marker(&mut self, mut n: LoadedInode) -> FsResult<OpOutcome> {
         self.read().refuse_in_shutdown()?;
         if !n.attrs_complete {
             return Err(crate::again(crate::why::ATTRIBUTES));
@@ -118,12 +124,12 @@ impl Ctx<'_> {
         // The key's state follows from the inode's record, so it is written first.
         let old = n.layout.backing.take();
         if let Some(old) = &old {
-            self.retire(&old.key, id)?;
+            self.release_key(&old.key, id)?;
         }
         n.make_implied();
-        n.touch(self.now);
+        n.advance_ctime(self.now);
         self.save(n)?;
-        key.map_or(Ok(()), |key| self.reconsider(&key))?;
+        key.map_or(Ok(()), |key| self.update_delete_decision(&key))?;
         Ok(OpOutcome::Done)
     }
 }

@@ -5,9 +5,9 @@ use crate::Reader;
 use crate::limits::SYMLINK_BYTES_MAX;
 use crate::state::client_records::Handle;
 use crate::state::counters::Counter;
-use crate::state::inode::{Inode, Loaded};
-use crate::state::inode_parts::whole_stripes;
-use crate::state::tables::{Ctx, GONE_HANDLE, be, key};
+use crate::state::inode::{Inode, LoadedInode};
+use crate::state::inode_parts::round_up_to_stripes;
+use crate::state::tables::{Ctx, MOVED_HANDLE_TABLE, be, key};
 use crate::tree::directory::check_name;
 use crate::users::job::Jobs;
 use ebb_dataplane_protocol::{GrantMode, HandleId, InodeId, SessionId};
@@ -29,9 +29,9 @@ impl Reader<'_> {
 
     /// Checks the names that an operation adds and removes. None may be delegated to another
     /// session, be in a job that has ended (PROTOCOL R87), or be part of a volume's path (R114).
-    fn check_places(&self, session: SessionId, touches: &Touches<'_>) -> FsResult<()> {
+    fn check_affected_names(&self, session: SessionId, touches: &Touches<'_>) -> FsResult<()> {
         if touches.removes.is_some_and(|p| p.dir == InodeId::ROOT && p.name == RESERVED) {
-            return Err(crate::users::job::reserved());
+            return Err(crate::users::job::reserved_dir_error());
         }
         if let Some(inode) = touches.inode
             && self.covering(inode, session)?.is_some()
@@ -81,8 +81,8 @@ impl Reader<'_> {
     }
 
     /// The inode that a name shows.
-    pub(crate) fn existing(&self, parent: InodeId, name: &[u8]) -> FsResult<Loaded> {
-        self.check_here(parent, name)?;
+    pub(crate) fn lookup_existing(&self, parent: InodeId, name: &[u8]) -> FsResult<LoadedInode> {
+        self.check_name_in_this_shard(parent, name)?;
         self.dir_inode(parent)?;
         if name.len() > ebb_dataplane_protocol::NAME_BYTES_MAX {
             return Err(FsError::NameTooLong);
@@ -98,7 +98,7 @@ impl Ctx<'_> {
     pub(crate) fn op(&mut self, session: SessionId, op: &Op) -> FsResult<OpOutcome> {
         self.read().check_shard(op)?;
         self.read().check_writable(session, op)?;
-        self.read().check_places(session, &op.touches())?;
+        self.read().check_affected_names(session, &op.touches())?;
         match op {
             Op::Create { parent, name, mode, uid, gid, exclusive, open } => {
                 let dir = self.read().dir_inode(*parent)?;
@@ -132,7 +132,7 @@ impl Ctx<'_> {
                 Ok(OpOutcome::Done)
             }
             Op::Commit(c) => self.commit_write(session, c).map(OpOutcome::Attr),
-            Op::Reserve { purpose, dir, .. } => self.reserve_file(session, *purpose, *dir),
+            Op::Reserve { purpose, dir, .. } => self.create_tmpfile(session, *purpose, *dir),
             Op::Cancel { .. } => Err(FsError::Invalid("the operation was cancelled".into())),
             Op::Publish(p) => self.publish(session, p),
             Op::Batch(batch) => self.batch(session, batch),
@@ -157,12 +157,12 @@ impl Ctx<'_> {
                 self.read().check_new_name(*parent, name, true)?;
                 let kind = FileKind::Directory;
                 let owner = Permissions { mode: *mode, uid: *uid, gid: *gid };
-                let n = self.make(*parent, name, kind, owner, &[])?;
+                let n = self.create_inode(*parent, name, kind, owner, &[])?;
                 Ok(OpOutcome::Attr(n.attr()))
             }
             Op::Imply { parent, name, mode, uid, gid } => {
                 let owner = Permissions { mode: *mode, uid: *uid, gid: *gid };
-                self.imply(*parent, name, owner)
+                self.mkdir_without_marker(*parent, name, owner)
             }
             Op::Delete { parent, name, what } => self.delete(session, *parent, name, *what),
             Op::Mknod { parent, name, kind, content, mode, uid, gid } => {
@@ -175,12 +175,12 @@ impl Ctx<'_> {
                 }
                 let mode = if *kind == FileKind::Symlink { 0o777 } else { *mode };
                 let owner = Permissions { mode, uid: *uid, gid: *gid };
-                let n = self.make(*parent, name, *kind, owner, content)?;
+                let n = self.create_inode(*parent, name, *kind, owner, content)?;
                 Ok(OpOutcome::Attr(n.attr()))
             }
             Op::Link { inode, parent, name } => self.link(*inode, *parent, name),
             Op::Unlink { parent, name } => {
-                let n = self.read().existing_holder(*parent, name)?;
+                let n = self.read().existing_name_owner(*parent, name)?;
                 if n.is_dir() {
                     return Err(FsError::IsDirectory);
                 }
@@ -190,7 +190,7 @@ impl Ctx<'_> {
                 if name == b"." {
                     return Err(FsError::Invalid("rmdir of '.'".into()));
                 }
-                let n = self.read().existing_holder(*parent, name)?;
+                let n = self.read().existing_name_owner(*parent, name)?;
                 if !n.is_dir() {
                     return Err(FsError::NotDirectory);
                 }
@@ -205,7 +205,7 @@ impl Ctx<'_> {
     }
 
     /// Makes a new inode with its entry. The caller has checked the name.
-    pub(crate) fn make(
+    pub(crate) fn create_inode(
         &mut self,
         parent: InodeId,
         name: &[u8],
@@ -217,10 +217,10 @@ impl Ctx<'_> {
         n.target = target.to_vec();
         n.size = kind.inline_size(target);
         if n.is_dir() {
-            let inherited = self.read().inherited(parent)?;
+            let inherited = self.read().inherited_xattrs(parent)?;
             self.put_xattrs(&mut n, &inherited);
         }
-        self.place(n.clone())?;
+        self.insert_new_inode(n.clone())?;
         Ok(n)
     }
 
@@ -234,20 +234,21 @@ impl Ctx<'_> {
     ) -> FsResult<Inode> {
         let id = self.new_inode_id(parent, kind)?;
         let dir = self.read().inode(parent)?;
-        let mut n = Inode::new(id, kind, parent, name, dir.owner_below(kind, owner), self.now);
+        let mut n =
+            Inode::new(id, kind, parent, name, dir.permissions_for_child(kind, owner), self.now);
         n.set_in_job(dir.is_in_job());
-        n.volume = self.read().stamp_for(&n)?;
+        n.volume = self.read().expected_volume_of(&n)?;
         n.mark_dirty(self.now);
         Ok(n)
     }
 
     /// Saves a new inode and its entry.
-    pub(crate) fn place(&mut self, n: Inode) -> FsResult<()> {
+    pub(crate) fn insert_new_inode(&mut self, n: Inode) -> FsResult<()> {
         let (parent, is_dir, below) = (n.parent, n.is_dir(), n.name.len());
         self.put_entry(parent, &n.name, n.id);
-        self.save(Loaded::created(n))?;
+        self.save(LoadedInode::created(n))?;
         self.touch_dir(parent, i32::from(is_dir))?;
-        self.note_depth(parent, below + usize::from(is_dir))
+        self.raise_max_key_length(parent, below + usize::from(is_dir))
     }
 
     /// Makes a file and opens it. The caller has checked the name.
@@ -268,7 +269,7 @@ impl Ctx<'_> {
         let mode = if open.write { GrantMode::Write } else { GrantMode::Read };
         let grant = self.read().make_grant(&n, session, mode)?;
         let (lineage, attr) = (n.layout.lineage, n.attr());
-        self.place(n)?;
+        self.insert_new_inode(n)?;
         let handle = Handle { session, inode: id, lineage, write: open.write };
         let handle = self.open_handle(&handle)?;
         Ok(OpOutcome::Opened { attr, handle, grant, created: true })
@@ -289,7 +290,7 @@ impl Ctx<'_> {
         }
         if open.write || open.truncate {
             self.read().refuse_in_shutdown()?;
-            self.read().check_end(session, inode)?;
+            self.read().check_append_lock(session, inode)?;
         }
         if open.truncate {
             n.check_resize(0)?;
@@ -297,7 +298,7 @@ impl Ctx<'_> {
         }
         n.refuse_if_lost()?;
         if open.write && !open.truncate {
-            self.read().check_quota_of(&n, 0)?;
+            self.read().check_quota_for_write(&n, 0)?;
         }
         if open.write {
             n.check_grant_write(0).or_else(|e| match e {
@@ -311,7 +312,7 @@ impl Ctx<'_> {
         if open.truncate {
             notice = n.resize(0, self.now)?;
             n.mtime = self.now;
-            n.changed(self.now);
+            n.record_attr_change(self.now);
         }
         if open.write {
             n.grant_write(0, self.now)?;
@@ -323,7 +324,7 @@ impl Ctx<'_> {
         let attr = n.attr();
         self.save(n)?;
         if let Some(notice) = notice {
-            self.notify(notice)?;
+            self.queue_primary_notice(notice)?;
         }
         let handle = self.open_handle(&Handle { session, inode, lineage, write: open.write })?;
         Ok(OpOutcome::Opened { attr, handle, grant, created: false })
@@ -345,11 +346,11 @@ impl Ctx<'_> {
         if write {
             self.read().refuse_in_shutdown()?;
             let reserved = n.alloc_limit;
-            self.read().check_quota_of(&n, write_end)?;
+            self.read().check_quota_for_write(&n, write_end)?;
             n.grant_write(write_end, self.now)?;
-            if self.read().limits_bytes(n.volume) {
+            if self.read().has_byte_quota(n.volume) {
                 // Doesn't double the limit: the quota would count more than the client asked for.
-                n.alloc_limit = reserved.max(whole_stripes(n.size.max(write_end)));
+                n.alloc_limit = reserved.max(round_up_to_stripes(n.size.max(write_end)));
             }
             if !h.write {
                 h.write = true;
@@ -371,9 +372,9 @@ impl Ctx<'_> {
     ) -> FsResult<()> {
         match self.read().handle(session, handle)? {
             Some(h) => self.close_handle(handle, &h),
-            None => match self.read().handle_gone_to(session, handle) {
+            None => match self.read().shard_handle_moved_to(session, handle) {
                 Some(to) => {
-                    self.kv.delete(&key(GONE_HANDLE, &[&be(session.0), &be(handle.0)]));
+                    self.kv.delete(&key(MOVED_HANDLE_TABLE, &[&be(session.0), &be(handle.0)]));
                     self.send(to, Fact::Closed(session, handle))
                 }
                 None => Ok(()),
@@ -392,7 +393,7 @@ impl Ctx<'_> {
         }
         let before = n.size;
         if n.merge_commit(c, self.now)? {
-            n.changed_at(c.mtime.unwrap_or(self.now), self.now);
+            n.record_attr_change_at(c.mtime.unwrap_or(self.now), self.now);
         }
         // Many grants together may exceed the quota, although each of them fitted (R123).
         if n.size > before && self.read().is_far_over(n.volume, (n.size - before) * n.copies()) {
@@ -419,13 +420,13 @@ impl Ctx<'_> {
         }
         let mut notice = None;
         if let Some(size) = set.size {
-            self.read().check_end(session, inode)?;
+            self.read().check_append_lock(session, inode)?;
             match n.kind {
                 FileKind::File => {
                     n.lost &= size > 0;
                     n.refuse_if_lost()?;
                     if size > n.size {
-                        self.read().check_quota_of(&n, size)?;
+                        self.read().check_quota_for_write(&n, size)?;
                     }
                     notice = n.resize(size, self.now)?;
                 }
@@ -444,12 +445,12 @@ impl Ctx<'_> {
             n.mtime = self.now;
         }
         if apply_attrs(&mut n, set, self.now) || set.size.is_some() {
-            n.changed(self.now);
+            n.record_attr_change(self.now);
         }
         let attr = n.attr();
         self.save(n)?;
         if let Some(notice) = notice {
-            self.notify(notice)?;
+            self.queue_primary_notice(notice)?;
         }
         Ok(OpOutcome::Attr(attr))
     }
@@ -459,13 +460,13 @@ impl Ctx<'_> {
         let mut n = self.read().file_inode(inode)?;
         if size > n.size {
             self.read().refuse_in_shutdown()?;
-            self.read().check_end(session, inode)?;
-            self.read().check_quota_of(&n, size)?;
+            self.read().check_append_lock(session, inode)?;
+            self.read().check_quota_for_write(&n, size)?;
             n.refuse_if_lost()?;
             n.grant_write(size, self.now)?;
             (n.size, n.mtime) = (size, self.now);
             n.renew_etag();
-            n.changed(self.now);
+            n.record_attr_change(self.now);
         }
         let attr = n.attr();
         self.save(n)?;
@@ -473,7 +474,7 @@ impl Ctx<'_> {
     }
 
     /// Removes an entry and its inode. Dirtiness, key and data go in the same command (I6).
-    pub(crate) fn remove_name(&mut self, n: &Loaded) -> FsResult<OpOutcome> {
+    pub(crate) fn remove_name(&mut self, n: &LoadedInode) -> FsResult<OpOutcome> {
         let key = self.read().target_key(n)?;
         self.delete_entry(n.parent, &n.name);
         self.touch_dir(n.parent, -i32::from(n.is_dir()))?;
@@ -493,7 +494,7 @@ impl Inode {
         }
         let before = self.size;
         for &(generation, end) in &c.ends {
-            self.merge_end(generation, end);
+            self.merge_end_offset(generation, end);
         }
         if !c.ends.is_empty() {
             self.renew_etag();

@@ -6,8 +6,8 @@
 
 use crate::Reader;
 use crate::state::client_records::Handle;
-use crate::state::inode::{Inode, Loaded};
-use crate::state::inode_parts::weight_of;
+use crate::state::inode::{Inode, LoadedInode};
+use crate::state::inode_parts::inline_data_weight;
 use crate::state::tables::Ctx;
 use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{GrantMode, HandleId, InlineData, InodeId, SessionId};
@@ -21,12 +21,12 @@ use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Time};
 
 impl Reader<'_> {
     /// The reserved file of a handle, if it can still get a name.
-    fn reserved(
+    fn tmpfile_of_handle(
         &self,
         session: SessionId,
         handle: HandleId,
         commit: &CommitWrite,
-    ) -> FsResult<Loaded> {
+    ) -> FsResult<LoadedInode> {
         let handle = self.handle(session, handle)?.filter(|h| h.inode == commit.inode);
         let n = self.file_inode(handle.ok_or(FsError::Stale)?.inode)?;
         // A file that had a name before has state at that name's key.
@@ -37,15 +37,16 @@ impl Reader<'_> {
     }
 
     /// Checks whether a reserved file may get a name in a directory.
-    fn check_added(&self, dir: &Inode, file: &Loaded) -> FsResult<()> {
-        self.check_border(file, dir)?;
+    fn check_tmpfile_can_be_linked(&self, dir: &Inode, file: &LoadedInode) -> FsResult<()> {
+        self.check_same_volume(file, dir)?;
         // A reserved file is in a directory's pool only if it was made for that directory.
-        let needs_other_pool =
-            self.policy(dir)?.is_some_and(|copies| copies.pool() != Some(file.id.pool()));
+        let needs_other_pool = self
+            .replication_policy(dir)?
+            .is_some_and(|copies| copies.pool() != Some(file.id.pool()));
         if needs_other_pool || file.is_in_job() && !dir.is_in_job() {
             return Err(FsError::CrossDevice);
         }
-        self.check_quota_naming(file, dir)
+        self.check_quota_for_tmpfile_link(file, dir)
     }
 
     /// Checks whether a new file may get a name. Returns the inode that it replaces.
@@ -54,7 +55,7 @@ impl Reader<'_> {
         dir: &Inode,
         name: &[u8],
         replace: Replace,
-    ) -> FsResult<Option<Loaded>> {
+    ) -> FsResult<Option<LoadedInode>> {
         self.refuse_in_shutdown()?;
         let Some(old) = self.holder(dir.id, name)? else {
             if let Replace::Version(..) = replace {
@@ -64,7 +65,7 @@ impl Reader<'_> {
         };
         let n = self.inode(old)?;
         // A further name of a file has an inode of its own, which no client sees.
-        let shown = || self.existing(dir.id, name).map(|file| (file.id, file.ctime));
+        let shown = || self.lookup_existing(dir.id, name).map(|file| (file.id, file.ctime));
         match replace {
             Replace::Any => {}
             Replace::Version(inode, ctime) if shown()? == (inode, ctime) => {}
@@ -79,7 +80,7 @@ impl Reader<'_> {
 
 impl Ctx<'_> {
     /// Creates a tmpfile for a directory, and opens it for writing.
-    pub(crate) fn reserve_file(
+    pub(crate) fn create_tmpfile(
         &mut self,
         session: SessionId,
         purpose: Purpose,
@@ -89,9 +90,9 @@ impl Ctx<'_> {
         self.read().check_handle_limit(session)?;
         let dir = self.read().dir_inode(dir)?;
         self.read().check_quota(&dir, 0, 1)?;
-        let pool = match self.read().policy(&dir)? {
+        let pool = match self.read().replication_policy(&dir)? {
             Some(_) => self.pool_for(dir.id, FileKind::File)?,
-            None => self.maps().memory_pool_if(purpose == Purpose::JobInMemory)?,
+            None => self.maps().open_memory_pool_if(purpose == Purpose::JobInMemory)?,
         };
         let id = self.new_inode_id_in(pool, InodeId::ROOT, FileKind::File)?;
         let mut n =
@@ -101,7 +102,7 @@ impl Ctx<'_> {
         n.grant_write(0, self.now)?;
         let grant = self.read().make_grant(&n, session, GrantMode::Write)?;
         let (attr, lineage) = (n.attr(), n.layout.lineage);
-        self.save(Loaded::created(n))?;
+        self.save(LoadedInode::created(n))?;
         let handle = self.open_handle(&Handle { session, inode: id, lineage, write: true })?;
         Ok(OpOutcome::Opened { attr, handle, grant, created: true })
     }
@@ -125,20 +126,21 @@ impl Ctx<'_> {
             }
             Source::InlineData(inline_data) => {
                 r.check_quota(&dir, 0, inline_data.0.len() as u64)?;
-                r.check_space_for_inline_data(weight_of(inline_data.0.len()), &dir)?;
+                r.check_space_for_inline_data(inline_data_weight(inline_data.0.len()), &dir)?;
                 let mut n = self.new_inode(p.parent, &p.name, FileKind::File, owner)?;
                 self.set_inline_data(&mut n, inline_data);
                 let attr = n.attr();
-                self.place(n)?;
+                self.insert_new_inode(n)?;
                 attr
             }
             Source::Reserved { handle, commit, object } => {
-                let mut n = r.reserved(session, *handle, commit)?;
-                let Permissions { mode, uid, gid } = dir.owner_below(FileKind::File, owner);
+                let mut n = r.tmpfile_of_handle(session, *handle, commit)?;
+                let Permissions { mode, uid, gid } =
+                    dir.permissions_for_child(FileKind::File, owner);
                 n.set_mode(mode);
                 (n.uid, n.gid, n.atime, n.mtime) = (uid, gid, self.now, self.now);
                 n.merge_commit(commit, self.now)?;
-                r.check_added(&dir, &n)?;
+                r.check_tmpfile_can_be_linked(&dir, &n)?;
                 if let Some(object) = object {
                     let mut xattrs = Vec::new();
                     if let Some(headers) = &object.headers {
@@ -148,7 +150,7 @@ impl Ctx<'_> {
                     self.put_xattrs(&mut n, &xattrs);
                 }
                 let at = commit.mtime.unwrap_or(self.now);
-                self.name_file(n, p.parent, p.name.clone(), at, is_object)?
+                self.link_tmpfile(n, p.parent, p.name.clone(), at, is_object)?
             }
         };
         if let Some(old) = replaced {
@@ -159,33 +161,33 @@ impl Ctx<'_> {
 
     /// Gives a tmpfile its first name. The caller has checked the file and the name. `at` is the
     /// client's time of the change. With `is_object`, the directory doesn't become dirty.
-    pub(crate) fn name_file(
+    pub(crate) fn link_tmpfile(
         &mut self,
-        mut n: Loaded,
+        mut n: LoadedInode,
         parent: InodeId,
         name: Name,
         at: Time,
         is_object: bool,
     ) -> FsResult<Attr> {
         (n.parent, n.name, n.nlink) = (parent, name.clone(), 1);
-        n.volume = self.read().stamp_for(&n)?;
+        n.volume = self.read().expected_volume_of(&n)?;
         let in_job = self.read().belongs_to_job(&n)?;
         n.set_in_job(in_job);
-        n.changed_at(at, self.now);
+        n.record_attr_change_at(at, self.now);
         n.dirty_since = self.now;
         let (id, attr, backed) = (n.id, n.attr(), n.layout.backing.is_some());
         self.save(n)?;
         self.put_entry(parent, &name, id);
         match is_object {
-            true => self.touch_dir_only(parent, 0)?,
+            true => self.touch_dir_without_dirtying(parent, 0)?,
             false => self.touch_dir(parent, 0)?,
         }
-        self.note_depth(parent, name.len())?;
+        self.raise_max_key_length(parent, name.len())?;
         if backed {
             // The file was stored already, when its node was drained: the object moves to the
             // name's key.
             let s3_key = self.read().key_in(&self.read().prefix_of(parent)?, &name, false)?;
-            self.reconsider(&s3_key)?;
+            self.update_delete_decision(&s3_key)?;
         }
         Ok(attr)
     }

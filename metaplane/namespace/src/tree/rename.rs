@@ -19,7 +19,7 @@ impl Reader<'_> {
     /// Checks that a directory is empty, in S3 too.
     pub(crate) fn check_empty(&self, n: &Inode) -> FsResult<()> {
         if self.has_entries(n.id) {
-            return Err(self.not_empty(n.id)?);
+            return Err(self.dir_not_empty_error(n.id)?);
         }
         match &n.dir {
             Some(d) if d.origin != Origin::Complete => Err(crate::again(crate::why::LISTING)),
@@ -28,7 +28,7 @@ impl Reader<'_> {
     }
 
     /// Checks whether an inode may replace `target`.
-    pub(crate) fn check_replaced(
+    pub(crate) fn check_rename_target(
         &self,
         session: SessionId,
         is_dir: bool,
@@ -86,12 +86,12 @@ impl Ctx<'_> {
             return Err(FsError::Invalid("rename flags".into()));
         }
         self.read().refuse_in_shutdown()?;
-        let source = self.read().existing_holder(from.dir, from.name)?;
+        let source = self.read().existing_name_owner(from.dir, from.name)?;
         let dir = self.read().dir_inode(to.dir)?;
         if dir.nlink == 0 {
             return Err(FsError::NotFound);
         }
-        self.read().check_border(&source, &dir)?;
+        self.read().check_same_volume(&source, &dir)?;
         check_name(to.dir, to.name)?;
         let target = match self.read().holder(to.dir, to.name)? {
             Some(id) => Some(self.read().inode(id)?),
@@ -115,7 +115,7 @@ impl Ctx<'_> {
                 return Ok(OpOutcome::Done);
             }
             if !exchange {
-                self.read().check_replaced(session, source.is_dir(), t)?;
+                self.read().check_rename_target(session, source.is_dir(), t)?;
             }
         }
         self.read().check_move(&source, to.dir, to.name)?;
@@ -128,18 +128,18 @@ impl Ctx<'_> {
             let target_key = self.read().target_key(&t)?;
             self.put_entry_of(from.dir, from.name, &t);
             self.put_entry_of(to.dir, to.name, &source);
-            self.moved(&source, to, old_key.as_deref())?;
-            self.moved(&t, from, target_key.as_deref())?;
+            self.set_new_name(&source, to, old_key.as_deref())?;
+            self.set_new_name(&t, from, target_key.as_deref())?;
             let (s, t) = (i32::from(source.is_dir()), i32::from(t.is_dir()));
             self.touch_dir(from.dir, t - s)?;
             self.touch_dir(to.dir, s - t)?;
             if let Some(k) = target_key {
-                self.reconsider(&k)?;
+                self.update_delete_decision(&k)?;
             }
         } else {
             self.delete_entry(from.dir, from.name);
             self.put_entry_of(to.dir, to.name, &source);
-            self.moved(&source, to, old_key.as_deref())?;
+            self.set_new_name(&source, to, old_key.as_deref())?;
             let is_dir = i32::from(source.is_dir());
             self.touch_dir(from.dir, -is_dir)?;
             self.touch_dir(to.dir, is_dir)?;
@@ -152,31 +152,31 @@ impl Ctx<'_> {
         }
         // The paths changed: decide again about the objects at the old keys and at the new ones.
         if let Some(k) = old_key {
-            self.reconsider(&k)?;
+            self.update_delete_decision(&k)?;
         }
-        self.reconsider(&new_prefix_key)?;
+        self.update_delete_decision(&new_prefix_key)?;
         Ok(OpOutcome::Done)
     }
 
     /// Gives an inode its new place. Its object is no longer at the key of its path.
-    fn moved(&mut self, n: &Inode, to: Place<'_>, old_key: Option<&str>) -> FsResult<()> {
+    fn set_new_name(&mut self, n: &Inode, to: Place<'_>, old_key: Option<&str>) -> FsResult<()> {
         let now = self.now;
         self.update(n.id, |n| {
             n.parent = to.dir;
             n.name = to.name.to_vec();
-            n.touch(now);
+            n.advance_ctime(now);
             n.mark_dirty(now);
         })?;
         if let Some(file) = n.link_of() {
-            self.update(file, |n| n.touch(now))?;
+            self.update(file, |n| n.advance_ctime(now))?;
         }
         let below = match &n.dir {
             Some(d) => to.name.len() + 1 + d.deepest as usize,
             None => to.name.len(),
         };
-        self.note_depth(to.dir, below)?;
+        self.raise_max_key_length(to.dir, below)?;
         match old_key {
-            Some(prefix) if n.is_dir() => self.begin_move(n.id, prefix.to_owned()),
+            Some(prefix) if n.is_dir() => self.queue_dir_rename_walk(n.id, prefix.to_owned()),
             _ => Ok(()),
         }
     }

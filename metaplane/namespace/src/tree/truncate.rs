@@ -5,10 +5,10 @@
 //! the ends of earlier writes, however late they are reported: a close never regrows a file. A
 //! truncate is *pending* until all primaries have journaled it.
 
-use crate::limits::CLIPS_MAX;
+use crate::limits::REMEMBERED_TRUNCATES_MAX;
 use crate::state::dirtiness::Phase;
 use crate::state::inode::Inode;
-use crate::state::inode_parts::whole_stripes;
+use crate::state::inode_parts::round_up_to_stripes;
 use ebb_dataplane_protocol::grant::PENDING_TRUNCATES_MAX;
 use ebb_dataplane_protocol::{FILE_BYTES_MAX, Generation, LayoutVersion, PendingTruncate};
 use ebb_metaplane_protocol::flush::Notice;
@@ -60,7 +60,7 @@ impl Inode {
         if !notice {
             return Ok(None);
         }
-        self.remember_clip(truncate);
+        self.remember_truncate(truncate);
         self.layout.truncates.push(truncate);
         Ok(Some(Notice::ApplyLayout {
             inode: self.id,
@@ -75,7 +75,7 @@ impl Inode {
         if end > FILE_BYTES_MAX {
             return Err(FsError::TooLarge);
         }
-        let need = whole_stripes(end);
+        let need = round_up_to_stripes(end);
         if self.alloc_limit < need {
             self.alloc_limit = need.max(self.alloc_limit.saturating_mul(2)).min(FILE_BYTES_MAX);
         }
@@ -84,10 +84,10 @@ impl Inode {
 
     /// Remembers a truncate for clipping late commits. Keeps only the truncates that still have an
     /// effect, in order of generation and of `at`.
-    fn remember_clip(&mut self, truncate: PendingTruncate) {
+    fn remember_truncate(&mut self, truncate: PendingTruncate) {
         self.clips.retain(|c| c.at < truncate.at);
         self.clips.push(truncate);
-        if self.clips.len() > CLIPS_MAX {
+        if self.clips.len() > REMEMBERED_TRUNCATES_MAX {
             // This can only be too lenient: after a very late commit, a hole may reappear at the
             // end. It never loses acknowledged bytes.
             self.clips.remove(0);
@@ -96,17 +96,17 @@ impl Inode {
 
     /// Clips all writes so far at `at`, whichever client or node reports them.
     pub(crate) fn clip_all_at(&mut self, at: u64) {
-        self.remember_clip(PendingTruncate { generation: self.generation, at });
+        self.remember_truncate(PendingTruncate { generation: self.generation, at });
     }
 
     /// The end of a write at `generation`, clipped by later truncates.
-    pub(crate) fn clip(&self, generation: Generation, end: u64) -> u64 {
+    pub(crate) fn clip_end_offset(&self, generation: Generation, end: u64) -> u64 {
         self.clips.iter().filter(|c| c.generation >= generation).fold(end, |e, c| e.min(c.at))
     }
 
     /// Merges an end from a writer's or a seal's report.
-    pub(crate) fn merge_end(&mut self, generation: Generation, end: u64) {
-        let end = self.clip(generation, end);
+    pub(crate) fn merge_end_offset(&mut self, generation: Generation, end: u64) {
+        let end = self.clip_end_offset(generation, end);
         if end > self.size {
             self.size = end;
             self.renew_etag();
@@ -129,25 +129,25 @@ mod tests {
         let mut n = file();
         let truncate = |generation, at| PendingTruncate { generation: Generation(generation), at };
         for c in [truncate(1, 50), truncate(3, 20), truncate(5, 30)] {
-            n.remember_clip(c);
+            n.remember_truncate(c);
         }
         // The truncate at 20 makes the one at 50 redundant.
         assert_eq!(n.clips, [truncate(3, 20), truncate(5, 30)]);
-        assert_eq!(n.clip(Generation(1), 100), 20);
-        assert_eq!(n.clip(Generation(3), 100), 20);
-        assert_eq!(n.clip(Generation(4), 100), 30);
-        assert_eq!(n.clip(Generation(5), 25), 25);
-        assert_eq!(n.clip(Generation(6), 100), 100);
+        assert_eq!(n.clip_end_offset(Generation(1), 100), 20);
+        assert_eq!(n.clip_end_offset(Generation(3), 100), 20);
+        assert_eq!(n.clip_end_offset(Generation(4), 100), 30);
+        assert_eq!(n.clip_end_offset(Generation(5), 25), 25);
+        assert_eq!(n.clip_end_offset(Generation(6), 100), 100);
     }
 
     #[test]
     fn remembered_truncates_are_bounded_and_forgetting_loses_no_bytes() {
         let mut n = file();
         for i in 0..1000 {
-            n.remember_clip(PendingTruncate { generation: Generation(i), at: i });
+            n.remember_truncate(PendingTruncate { generation: Generation(i), at: i });
         }
-        assert_eq!(n.clips.len(), CLIPS_MAX);
-        assert!(n.clip(Generation(0), 5000) >= n.clips[0].at);
+        assert_eq!(n.clips.len(), REMEMBERED_TRUNCATES_MAX);
+        assert!(n.clip_end_offset(Generation(0), 5000) >= n.clips[0].at);
     }
 
     #[test]
@@ -155,13 +155,13 @@ mod tests {
         let mut n = file();
         n.grant_write(100, Time(1)).expect("a grant");
         let (g, v) = (n.generation, n.layout.version);
-        n.merge_end(g, 100);
+        n.merge_end_offset(g, 100);
         let notice = n.resize(10, Time(2)).expect("a truncate").expect("nodes must know");
         assert!(matches!(notice, Notice::ApplyLayout { generation, .. } if generation == g));
         assert!(n.generation > g && n.layout.version > v);
-        n.merge_end(g, 100);
+        n.merge_end_offset(g, 100);
         assert_eq!(n.size, 10, "the close came late");
-        n.merge_end(n.generation, 100);
+        n.merge_end_offset(n.generation, 100);
         assert_eq!(n.size, 100, "written after the truncate");
     }
 }

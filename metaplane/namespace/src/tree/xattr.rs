@@ -24,7 +24,7 @@ impl Reader<'_> {
 
     /// The record of an inode in the table.
     pub(crate) fn xattr_record(&self, inode: InodeId) -> FsResult<Option<Xattrs>> {
-        let Some(bytes) = self.0.get(&key(XATTR, &[&be(inode.0)])) else { return Ok(None) };
+        let Some(bytes) = self.0.get(&key(XATTR_TABLE, &[&be(inode.0)])) else { return Ok(None) };
         let xattrs: Xattrs = codec::decode(&bytes).map_err(|_| corrupt("extended attributes"))?;
         // Valid records aren't empty, are in order, and fit into an object's metadata.
         let text = xattr::text(&xattrs);
@@ -55,7 +55,7 @@ impl Ctx<'_> {
         let copies = xattr::copies_of(&xattrs);
         if name == xattr::REPLICAS && copies != before {
             self.read().check_policy(&n, copies)?;
-            self.maps().open_pool(copies.and_then(Copies::pool).unwrap_or(0))?;
+            self.maps().create_pool_groups(copies.and_then(Copies::pool).unwrap_or(0))?;
         }
         // The root has no marker that would keep it, and each metadata shard has a root of its own.
         if name == xattr::DURABILITY && value.is_some() && (!n.is_dir() || n.id == InodeId::ROOT) {
@@ -64,7 +64,7 @@ impl Ctx<'_> {
             );
         }
         self.put_xattrs(&mut n, &xattrs);
-        n.changed(self.now);
+        n.record_attr_change(self.now);
         let attr = n.attr();
         self.save(n)?;
         Ok(attr)
@@ -72,7 +72,7 @@ impl Ctx<'_> {
 
     /// Replaces all extended attributes of an inode that is about to be saved.
     pub(crate) fn put_xattrs(&mut self, n: &mut Inode, xattrs: &[(Vec<u8>, Vec<u8>)]) {
-        let place = key(XATTR, &[&be(n.id.0)]);
+        let place = key(XATTR_TABLE, &[&be(n.id.0)]);
         if !xattrs.is_empty() {
             self.kv.put(&place, &codec::encode(&xattrs.to_vec()));
         } else if n.has_xattrs() {
@@ -87,12 +87,12 @@ impl Ctx<'_> {
         match (n, self.read().xattr_record(inode)) {
             (Some(mut n), Ok(Some(_))) if !n.has_xattrs() => {
                 n.set_has_xattrs(true);
-                n.changed(self.now);
+                n.record_attr_change(self.now);
                 self.save(n)
             }
             (Some(n), Ok(_)) if n.has_xattrs() => Ok(()),
             (n, _) => {
-                self.kv.delete(&key(XATTR, &[&be(inode.0)]));
+                self.kv.delete(&key(XATTR_TABLE, &[&be(inode.0)]));
                 n.map_or(Ok(()), |n| self.handle_missing_xattrs(n))
             }
         }
@@ -102,7 +102,7 @@ impl Ctx<'_> {
     /// again from its object.
     pub(crate) fn handle_missing_xattrs(
         &mut self,
-        mut n: crate::state::inode::Loaded,
+        mut n: crate::state::inode::LoadedInode,
     ) -> FsResult<()> {
         if !n.has_xattrs() {
             return Ok(());

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 
 /// Adds up bytes times time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct Meter {
+pub(crate) struct UsageMeter {
     /// The bytes that data nodes held at the last usage scan.
     cached: Cached,
     /// The sums reach up to this time, in ms.
@@ -33,7 +33,7 @@ pub(crate) struct Meter {
 impl Account {
     /// All that the volume has used until `now`.
     pub(crate) fn used_until(&self, now: Time) -> Used {
-        let Meter { cached, until_ms, sums, .. } = self.meter;
+        let UsageMeter { cached, until_ms, sums, .. } = self.meter;
         let ms = (now.0 / 1_000_000).saturating_sub(until_ms).max(0) as u128;
         let [stored, device, memory] =
             [self.used.bytes, cached.device, cached.memory].map(|bytes| u128::from(bytes) * ms);
@@ -41,7 +41,7 @@ impl Account {
     }
 
     /// Brings the sums up to `now`. Must come before each change of the bytes.
-    pub(crate) fn run_meter(&mut self, now: Time) {
+    pub(crate) fn advance_usage_meter(&mut self, now: Time) {
         self.meter.sums = self.used_until(now);
         self.meter.until_ms = now.0 / 1_000_000;
     }
@@ -54,7 +54,10 @@ fn line(user_table: &UserTable, owner: UserId, path: String, used: Used) -> Line
 
 impl Reader<'_> {
     /// All volumes and jobs, each with its owner and path.
-    fn metered(&self, user_table: &UserTable) -> FsResult<Vec<(VolumeId, UserId, String)>> {
+    fn billable_volumes(
+        &self,
+        user_table: &UserTable,
+    ) -> FsResult<Vec<(VolumeId, UserId, String)>> {
         let volumes = user_table.volumes.iter().map(|v| (v.id, v.owner, format!("/{}", v.path)));
         let paths: BTreeMap<_, _> =
             self.all_jobs()?.into_iter().map(|(n, job)| (job.volume, job.path(n))).collect();
@@ -68,12 +71,12 @@ impl Reader<'_> {
     /// All lines, by hour. The hour of `now` includes the meters' sums that aren't in lines yet.
     pub fn hours(&self, now: Time) -> FsResult<Hours> {
         let mut hours: BTreeMap<u64, Vec<Line>> = BTreeMap::new();
-        for (k, v) in self.scan_prefix(&[LINE], None, usize::MAX) {
+        for (k, v) in self.scan_prefix(&[BILL_LINE_TABLE], None, usize::MAX) {
             let line = codec::decode(&v).map_err(|_| corrupt("line of the bill"))?;
             hours.entry(u64_at(&k, 1)?).or_default().push(line);
         }
         let user_table = self.user_table()?;
-        for (volume, owner, path) in self.metered(&user_table)? {
+        for (volume, owner, path) in self.billable_volumes(&user_table)? {
             let account = self.account(volume)?.unwrap_or_default();
             let used = account.used_until(now).since(account.meter.billed);
             if used != Used::default() {
@@ -85,7 +88,7 @@ impl Reader<'_> {
 
     /// The first hour that has lines, if it is over.
     pub fn past_hour(&self) -> FsResult<Option<u64>> {
-        let first = self.scan_prefix(&[LINE], None, 1).pop().map(|(k, _)| u64_at(&k, 1));
+        let first = self.scan_prefix(&[BILL_LINE_TABLE], None, 1).pop().map(|(k, _)| u64_at(&k, 1));
         let now = hour_of(self.clock()?);
         Ok(first.transpose()?.filter(|hour| *hour < now))
     }
@@ -97,7 +100,7 @@ impl Ctx<'_> {
     }
 
     fn add_line(&mut self, volume: VolumeId, mut line: Line) -> FsResult<()> {
-        let place = key(LINE, &[&be(hour_of(self.now)), &be(volume.0)]);
+        let place = key(BILL_LINE_TABLE, &[&be(hour_of(self.now)), &be(volume.0)]);
         match self.kv.get(&place).and_then(|v| codec::decode::<Line>(&v).ok()) {
             Some(before) => line.used = line.used.plus(before.used),
             None => drop(self.kv.add(Counter::Lines, 1)?),
@@ -119,7 +122,7 @@ impl Ctx<'_> {
         else {
             return Ok(());
         };
-        account.run_meter(self.now);
+        account.advance_usage_meter(self.now);
         let used = account.meter.sums.since(account.meter.billed);
         if used == Used::default() {
             return Ok(());
@@ -154,7 +157,7 @@ impl Ctx<'_> {
     pub(crate) fn apply_usage_scan(&mut self, usage_scan: &UsageScan) -> FsResult<()> {
         let (user_table, usage_scan) =
             (self.read().user_table()?, BTreeMap::from_iter(usage_scan.iter().copied()));
-        for (volume, owner, path) in self.read().metered(&user_table)? {
+        for (volume, owner, path) in self.read().billable_volumes(&user_table)? {
             if path[1..] == *JOBS_PATH && self.close_account(&user_table, volume, path.clone())? {
                 continue;
             }
@@ -167,7 +170,7 @@ impl Ctx<'_> {
             if let Some(mut account) = self.read().account(volume)?
                 && account.meter.cached != cached
             {
-                account.run_meter(self.now);
+                account.advance_usage_meter(self.now);
                 account.meter.cached = cached;
                 self.accounts().put(volume, &account);
             }
@@ -176,11 +179,12 @@ impl Ctx<'_> {
     }
 
     /// Deletes the lines of an hour that the bucket has.
-    pub(crate) fn forget_hour(&mut self, hour: u64) {
-        for (k, _) in self.read().scan_prefix(&key(LINE, &[&be(hour)]), None, usize::MAX) {
+    pub(crate) fn delete_bill_lines_of_hour(&mut self, hour: u64) {
+        for (k, _) in self.read().scan_prefix(&key(BILL_LINE_TABLE, &[&be(hour)]), None, usize::MAX)
+        {
             self.kv.delete(&k);
         }
-        let left = self.read().scan_prefix(&[LINE], None, usize::MAX).len();
+        let left = self.read().scan_prefix(&[BILL_LINE_TABLE], None, usize::MAX).len();
         self.kv.set_counter(Counter::Lines, left as u64);
     }
 }

@@ -6,7 +6,7 @@
 //! temporary key. Only from then on the file enters the dirty queue. The object goes with the file.
 //!
 //! When a job ends, its directory gets the name `LABEL~NUMBER`. From then on no name can be added
-//! anywhere below it, and [`Jobs::job_step`] removes what is there. Open files stay until they are
+//! anywhere below it, and [`Jobs::clean_up_jobs`] removes what is there. Open files stay until they are
 //! closed, as after an unlink.
 
 use crate::Reader;
@@ -26,10 +26,10 @@ use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Names that are read at a time from a directory that is being removed.
-const PAGE: usize = 16;
+const NAMES_PER_REMOVAL_PAGE: usize = 16;
 /// When a job has ended, this character precedes the number in its directory's name. No label
 /// contains it.
-const ENDED: u8 = b'~';
+const ENDED_JOB_SEPARATOR: u8 = b'~';
 
 /// The record of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ impl Job {
 }
 
 /// The error for a change of `.ebb` itself.
-pub(crate) fn reserved() -> FsError {
+pub(crate) fn tmpfile_of_handle() -> FsError {
     FsError::NotPermitted(".ebb is reserved: `ebb job begin` makes a directory there".into())
 }
 
@@ -70,12 +70,12 @@ fn check_label(label: &str) -> FsResult<()> {
 
 impl Reader<'_> {
     fn job(&self, number: u64) -> FsResult<Option<Job>> {
-        let record = self.0.get(&key(JOB, &[&be(number)]));
+        let record = self.0.get(&key(JOB_TABLE, &[&be(number)]));
         record.map(|v| codec::decode(&v).map_err(|_| corrupt("job"))).transpose()
     }
 
     pub(crate) fn all_jobs(&self) -> FsResult<Vec<(u64, Job)>> {
-        let all = self.scan_prefix(&[JOB], None, JOBS_MAX);
+        let all = self.scan_prefix(&[JOB_TABLE], None, JOBS_MAX);
         let job = |v: &[u8]| codec::decode(v).map_err(|_| corrupt("job"));
         all.iter().map(|(k, v)| Ok((u64_at(k, 1)?, job(v)?))).collect()
     }
@@ -109,13 +109,13 @@ impl Reader<'_> {
 
     /// Like [`Self::jobs`], with each job's usage up to `now`.
     pub fn jobs_at(&self, now: Time) -> FsResult<Vec<JobInfo>> {
-        self.check_here(InodeId::ROOT, RESERVED)?;
+        self.check_name_in_this_shard(InodeId::ROOT, RESERVED)?;
         self.all_jobs()?.into_iter().map(|(number, job)| self.job_info(number, job, now)).collect()
     }
 
     /// The volume of a job.
     pub fn volume_of_job(&self, number: u64) -> FsResult<VolumeId> {
-        self.check_here(InodeId::ROOT, RESERVED)?;
+        self.check_name_in_this_shard(InodeId::ROOT, RESERVED)?;
         self.job(number)?.map(|job| job.volume).ok_or(FsError::NoJob(number))
     }
 
@@ -173,9 +173,9 @@ impl Reader<'_> {
             return Ok(());
         }
         match self.path_of(dir.id)?.as_slice() {
-            [_, _, job, ..] if job.contains(&ENDED) => Err(FsError::NotFound),
+            [_, _, job, ..] if job.contains(&ENDED_JOB_SEPARATOR) => Err(FsError::NotFound),
             [_, _, _, ..] => Ok(()),
-            _ => Err(reserved()),
+            _ => Err(reserved_dir_error()),
         }
     }
 }
@@ -187,10 +187,10 @@ pub(crate) struct Jobs<'a, 'k> {
 
 impl Jobs<'_, '_> {
     fn put_job(&mut self, number: u64, job: &Job) {
-        self.ctx.kv.put(&key(JOB, &[&be(number)]), &codec::encode(job));
+        self.ctx.kv.put(&key(JOB_TABLE, &[&be(number)]), &codec::encode(job));
     }
 
-    fn hold_end(&self, hold_ms: u64) -> FsResult<Time> {
+    fn hold_expires_at(&self, hold_ms: u64) -> FsResult<Time> {
         if hold_ms > HOLD_MS_MAX {
             let days = HOLD_MS_MAX / (24 * 3_600 * 1_000);
             return Err(FsError::Invalid(format!("a job can be held for {days} days at most")));
@@ -199,7 +199,7 @@ impl Jobs<'_, '_> {
     }
 
     fn live_job(&self, number: u64) -> FsResult<Job> {
-        self.ctx.read().check_here(InodeId::ROOT, RESERVED)?;
+        self.ctx.read().check_name_in_this_shard(InodeId::ROOT, RESERVED)?;
         match self.ctx.read().job(number)? {
             Some(job) if self.ctx.read().is_live(&job, self.ctx.now)? => Ok(job),
             _ => Err(FsError::NoJob(number)),
@@ -214,7 +214,7 @@ impl Jobs<'_, '_> {
         hold_ms: u64,
     ) -> FsResult<OpOutcome> {
         check_label(label)?;
-        let until = self.hold_end(hold_ms)?;
+        let until = self.hold_expires_at(hold_ms)?;
         self.ctx.read().refuse_in_shutdown()?;
         let user = self.ctx.read().holder_of(session)?.map_or(UserId::OPERATOR, |h| h.user);
         let all = self.ctx.read().all_jobs()?;
@@ -225,14 +225,14 @@ impl Jobs<'_, '_> {
                 "there are {jobs} jobs already: `ebb job end` ends one"
             )));
         }
-        let pool = self.ctx.maps().memory_pool_if(hints.latency_sensitive)?;
+        let pool = self.ctx.maps().open_memory_pool_if(hints.latency_sensitive)?;
         let mut jobs = InodeId::ROOT;
         for name in [RESERVED, JOBS] {
             jobs = match self.ctx.read().entry(jobs, name)? {
                 Some(there) => there,
                 None => {
                     let owner = Permissions { mode: 0o755, uid: 0, gid: 0 };
-                    self.ctx.make(jobs, name, FileKind::Directory, owner, &[])?.id
+                    self.ctx.create_inode(jobs, name, FileKind::Directory, owner, &[])?.id
                 }
             };
         }
@@ -244,14 +244,14 @@ impl Jobs<'_, '_> {
         let dir = self.ctx.new_inode_id_in(pool, jobs, FileKind::Directory)?;
         let mut n =
             Inode::new(dir, FileKind::Directory, jobs, name.as_bytes(), owner, self.ctx.now);
-        let inherited = self.ctx.read().inherited(jobs)?;
+        let inherited = self.ctx.read().inherited_xattrs(jobs)?;
         self.ctx.put_xattrs(&mut n, &inherited);
         n.set_in_job(true);
         let volume = VolumeId::of_job(user, number);
         n.volume = volume;
         self.ctx.accounts().open(volume, Limits::default());
         n.mark_dirty(self.ctx.now);
-        self.ctx.place(n)?;
+        self.ctx.insert_new_inode(n)?;
         let (label, begun) = (label.to_owned(), self.ctx.now);
         let job =
             Job { label, dir, volume, holder: session, until, begun, hints, has_ended: false };
@@ -266,7 +266,7 @@ impl Jobs<'_, '_> {
         hold_ms: u64,
     ) -> FsResult<OpOutcome> {
         let mut job = self.live_job(number)?;
-        (job.holder, job.until) = (session, self.hold_end(hold_ms)?);
+        (job.holder, job.until) = (session, self.hold_expires_at(hold_ms)?);
         self.put_job(number, &job);
         Ok(OpOutcome::Job(self.ctx.read().job_info(number, job, self.ctx.now)?))
     }
@@ -291,7 +291,7 @@ impl Jobs<'_, '_> {
         if let Some(n) = self.ctx.read().find_inode(job.dir)? {
             let mut name = n.name.clone();
             if let Some(at) = name.iter().rposition(|b| *b == b'-') {
-                name[at] = ENDED;
+                name[at] = ENDED_JOB_SEPARATOR;
             }
             self.ctx.kv.set_apart(n.parent);
             self.ctx.delete_entry(n.parent, &n.name);
@@ -305,7 +305,7 @@ impl Jobs<'_, '_> {
     }
 
     /// Ends jobs that are no longer held, and removes up to `names` names of jobs that have ended.
-    pub(crate) fn job_step(&mut self, names: u32) -> FsResult<()> {
+    pub(crate) fn clean_up_jobs(&mut self, names: u32) -> FsResult<()> {
         let mut left = names.clamp(1, 10_000) as usize;
         for (number, job) in self.ctx.read().all_jobs()? {
             if self.ctx.read().is_live(&job, self.ctx.now)? {
@@ -315,12 +315,12 @@ impl Jobs<'_, '_> {
             if !job.has_ended {
                 self.close_job(number, job)?;
             }
-            if left > 0 && self.empty(dir, &mut left)? {
+            if left > 0 && self.remove_dir_contents(dir, &mut left)? {
                 if let Some(n) = self.ctx.read().find_inode(dir)? {
                     self.ctx.kv.set_apart(n.parent);
                     self.ctx.remove_name(&n)?;
                 }
-                self.ctx.kv.delete(&key(JOB, &[&be(number)]));
+                self.ctx.kv.delete(&key(JOB_TABLE, &[&be(number)]));
                 let user_table = self.ctx.read().user_table()?;
                 self.ctx.close_account(&user_table, volume, path)?;
             }
@@ -330,13 +330,13 @@ impl Jobs<'_, '_> {
 
     /// Removes up to `left` names below a directory. Returns whether the directory is empty.
     /// Delegations below it are not recalled.
-    fn empty(&mut self, top: InodeId, left: &mut usize) -> FsResult<bool> {
+    fn remove_dir_contents(&mut self, top: InodeId, left: &mut usize) -> FsResult<bool> {
         let mut dirs = vec![top];
         while let Some(&dir) = dirs.last() {
             if *left == 0 {
                 return Ok(false);
             }
-            let page = self.ctx.read().entries_held(dir, b"", PAGE.min(*left))?;
+            let page = self.ctx.read().entries_held(dir, b"", NAMES_PER_REMOVAL_PAGE.min(*left))?;
             if page.is_empty() {
                 dirs.pop();
             }

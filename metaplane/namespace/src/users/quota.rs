@@ -10,8 +10,8 @@
 
 use crate::Reader;
 use crate::state::counters::Counter;
-use crate::state::inode::{Inode, Loaded};
-use crate::state::inode_parts::{Charge, Usage, weight_of};
+use crate::state::inode::{Inode, LoadedInode};
+use crate::state::inode_parts::{Charge, Usage, inline_data_weight};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{Grant, GrantMode, SessionId, VolumeId, codec};
 use ebb_metaplane_protocol::user_table::Limits;
@@ -21,10 +21,10 @@ use std::collections::BTreeSet;
 
 /// A volume with less free space than this is nearly full: each new name there needs a request to
 /// the leader.
-const NEARLY_FULL: Limits = Limits { bytes: 256 << 20, names: 4_096 };
+const NEARLY_FULL_HEADROOM: Limits = Limits { bytes: 256 << 20, names: 4_096 };
 
 /// A volume may have as many unlinked files as it may have names, and at least this many.
-const UNLINKED_FILES_MIN: u64 = 16_384;
+const UNLINKED_FILES_LIMIT_MIN: u64 = 16_384;
 
 /// When a volume exceeds its quota by this many bytes, its write grants are ended.
 pub const FAR_BYTES: u64 = 1 << 30;
@@ -66,7 +66,7 @@ pub(crate) struct Account {
     pub(crate) limits: Limits,
     pub(crate) used: Usage,
     pub(crate) reserved: Reserved,
-    pub(crate) meter: crate::users::bill::Meter,
+    pub(crate) meter: crate::users::bill::UsageMeter,
 }
 
 /// The account that has a volume's quota. All jobs of a user share one.
@@ -87,7 +87,7 @@ impl Inode {
     }
 
     pub(crate) fn charge(&self) -> Charge {
-        let (bytes, is_named) = (self.used() * self.copies(), self.nlink > 0);
+        let (bytes, is_named) = (self.used_bytes() * self.copies(), self.nlink > 0);
         let unlinked_bytes = if is_named { 0 } else { bytes };
         Charge {
             volume: self.volume,
@@ -96,7 +96,7 @@ impl Inode {
                 bytes,
                 unlinked_bytes,
                 unlinked_files: (!is_named).into(),
-                inline_bytes: weight_of(self.layout.inline_bytes as usize),
+                inline_bytes: inline_data_weight(self.layout.inline_bytes as usize),
             },
         }
     }
@@ -104,7 +104,7 @@ impl Inode {
 
 impl Reader<'_> {
     pub(crate) fn account(&self, volume: VolumeId) -> FsResult<Option<Account>> {
-        let record = self.0.get(&key(ACCOUNT, &[&be(volume.0)]));
+        let record = self.0.get(&key(ACCOUNT_TABLE, &[&be(volume.0)]));
         record.map(|v| codec::decode(&v).map_err(|_| corrupt("account"))).transpose()
     }
 
@@ -135,7 +135,7 @@ impl Reader<'_> {
     /// Whether a volume is nearly full, so that clients must not decide creates there without a
     /// request.
     pub fn is_nearly_full(&self, volume: VolumeId) -> bool {
-        self.check_space(volume, NEARLY_FULL.names, NEARLY_FULL.bytes, 0).is_err()
+        self.check_space(volume, NEARLY_FULL_HEADROOM.names, NEARLY_FULL_HEADROOM.bytes, 0).is_err()
             || self.has_max_unlinked_files(volume) != Ok(false)
     }
 
@@ -145,7 +145,7 @@ impl Reader<'_> {
     }
 
     /// Whether a volume has a limit of bytes.
-    pub(crate) fn limits_bytes(&self, volume: VolumeId) -> bool {
+    pub(crate) fn has_byte_quota(&self, volume: VolumeId) -> bool {
         self.accounts(volume).any(|account| account.is_ok_and(|a| a.limits.bytes != u64::MAX))
     }
 
@@ -161,7 +161,8 @@ impl Reader<'_> {
 
     /// Whether a volume has reached its limit of unlinked files. Even an empty file has records.
     fn has_max_unlinked_files(&self, volume: VolumeId) -> FsResult<bool> {
-        let is_full = |a: Account| a.used.unlinked_files >= a.limits.names.max(UNLINKED_FILES_MIN);
+        let is_full =
+            |a: Account| a.used.unlinked_files >= a.limits.names.max(UNLINKED_FILES_LIMIT_MIN);
         Ok(self.account(quota_account(volume))?.is_some_and(is_full))
     }
 
@@ -184,12 +185,12 @@ impl Reader<'_> {
     /// requests, so that requests rarely wait for a recall. `None`: there is no limit.
     pub(crate) fn reservable_names(&self, account: VolumeId) -> FsResult<Option<u64>> {
         let limited = self.account(account)?.filter(|a| a.limits.names != u64::MAX);
-        let taken = |a: &Account| a.used.names + a.reserved.names + NEARLY_FULL.names;
+        let taken = |a: &Account| a.used.names + a.reserved.names + NEARLY_FULL_HEADROOM.names;
         Ok(limited.map(|a| a.limits.names.saturating_sub(taken(&a))))
     }
 
     /// Checks the quota for a write to a file up to `end`.
-    pub(crate) fn check_quota_of(&self, n: &Inode, end: u64) -> FsResult<()> {
+    pub(crate) fn check_quota_for_write(&self, n: &Inode, end: u64) -> FsResult<()> {
         // An opened empty file may be written without another check: some bytes must be left.
         let more = end.saturating_sub(n.size).max(u64::from(n.size == 0));
         self.check_space(
@@ -201,7 +202,11 @@ impl Reader<'_> {
     }
 
     /// Checks the quota for the bytes of a tmpfile that gets its first name, in `dir`.
-    pub(crate) fn check_quota_naming(&self, n: &Loaded, dir: &Inode) -> FsResult<()> {
+    pub(crate) fn check_quota_for_tmpfile_link(
+        &self,
+        n: &LoadedInode,
+        dir: &Inode,
+    ) -> FsResult<()> {
         let Charge { volume, usage } = n.saved_charge();
         let counted = if volume == dir.volume { usage.bytes } else { 0 };
         self.check_space(dir.volume, 0, n.size.saturating_sub(counted), counted)
@@ -226,17 +231,18 @@ impl Reader<'_> {
         end: u64,
     ) -> FsResult<Grant> {
         let mut grant = self.make_grant(n, session, mode)?;
-        if mode == GrantMode::Write && self.limits_bytes(n.volume) {
-            grant.alloc_limit =
-                grant.alloc_limit.min(crate::state::inode_parts::whole_stripes(n.size.max(end)));
+        if mode == GrantMode::Write && self.has_byte_quota(n.volume) {
+            grant.alloc_limit = grant
+                .alloc_limit
+                .min(crate::state::inode_parts::round_up_to_stripes(n.size.max(end)));
         }
         Ok(grant)
     }
 }
 
-impl Accounts<'_> {
+impl AccountEditor<'_> {
     pub(crate) fn put(&mut self, volume: VolumeId, account: &Account) {
-        self.kv.put(&key(ACCOUNT, &[&be(volume.0)]), &codec::encode(account));
+        self.kv.put(&key(ACCOUNT_TABLE, &[&be(volume.0)]), &codec::encode(account));
     }
 
     /// Makes sure that a volume has an account with these limits.
@@ -248,13 +254,13 @@ impl Accounts<'_> {
     }
 
     pub(crate) fn close(&mut self, volume: VolumeId) {
-        self.kv.delete(&key(ACCOUNT, &[&be(volume.0)]));
+        self.kv.delete(&key(ACCOUNT_TABLE, &[&be(volume.0)]));
     }
 
     /// Adds to the sums of one account, if it exists.
     pub(crate) fn add(&mut self, volume: VolumeId, by: [i64; 5]) -> FsResult<()> {
         if let Some(mut account) = self.read().account(volume)? {
-            account.run_meter(self.now);
+            account.advance_usage_meter(self.now);
             account.used.add(by);
             account.meter.peak_bytes = account.meter.peak_bytes.max(account.used.bytes);
             self.put(volume, &account);
@@ -281,7 +287,7 @@ impl Accounts<'_> {
     }
 
     /// Updates the accounts after a change of an inode's name, size or volume.
-    pub(crate) fn recharge(&mut self, old: Charge, new: Charge) -> FsResult<()> {
+    pub(crate) fn replace_inode_charge(&mut self, old: Charge, new: Charge) -> FsResult<()> {
         let mut before = old.usage;
         if old.volume != new.volume {
             let by = Usage::default().since(std::mem::take(&mut before));

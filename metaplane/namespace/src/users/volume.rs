@@ -11,7 +11,7 @@
 
 use crate::Reader;
 use crate::state::counters::Counter;
-use crate::state::inode::{Inode, Loaded};
+use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::Directory;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
@@ -24,10 +24,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The key of the volume at a path, or of those below it. `prefix` ends with a slash.
 fn path_key(prefix: &[u8]) -> Vec<u8> {
-    key(VOLUME_PATH, &[prefix])
+    key(VOLUME_PATH_TABLE, &[prefix])
 }
 
-/// The records of [`VOLUME_PATH`] that follow from a user table.
+/// The records of [`VOLUME_PATH_TABLE`] that follow from a user table.
 pub(crate) fn paths_of(user_table: &UserTable) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let place = |path: &str| path_key(format!("{path}/").as_bytes());
     user_table.volumes.iter().map(|v| (place(&v.path), be(v.id.0).to_vec())).collect()
@@ -75,7 +75,7 @@ impl Reader<'_> {
     }
 
     /// The stamp that follows from an inode's name and directory.
-    pub(crate) fn stamp_for(&self, n: &Inode) -> FsResult<VolumeId> {
+    pub(crate) fn expected_volume_of(&self, n: &Inode) -> FsResult<VolumeId> {
         if n.nlink == 0 || n.id == InodeId::ROOT {
             return Ok(n.volume);
         }
@@ -112,7 +112,7 @@ impl Reader<'_> {
         from: &mut Option<Vec<u8>>,
         limit: usize,
     ) -> FsResult<Vec<(InodeId, VolumeId)>> {
-        let page = self.scan_prefix(&[SESSION_HANDLE], from.as_deref(), limit);
+        let page = self.scan_prefix(&[SESSION_HANDLE_TABLE], from.as_deref(), limit);
         *from = page.last().map(|(k, _)| after(k));
         let mut files = Vec::new();
         for (k, _) in page.iter().filter(|(_, write)| write.first() == Some(&1)) {
@@ -142,7 +142,7 @@ impl Reader<'_> {
 
     /// Refuses to give an inode a name in a directory of another volume. The exception is a tmpfile
     /// from outside of all volumes: its client may have created it before the volume existed.
-    pub(crate) fn check_border(&self, n: &Inode, dir: &Inode) -> FsResult<()> {
+    pub(crate) fn check_same_volume(&self, n: &Inode, dir: &Inode) -> FsResult<()> {
         let from = self.volume_of(n)?;
         let is_free = n.nlink == 0 && self.account(from)?.is_none();
         if is_free || from == self.volume_of(dir)? { Ok(()) } else { Err(FsError::CrossDevice) }
@@ -158,7 +158,7 @@ impl Reader<'_> {
     }
 
     /// The directory at a path, if it is known here.
-    fn known_directory(&self, path: &str) -> FsResult<Option<Loaded>> {
+    fn known_directory(&self, path: &str) -> FsResult<Option<LoadedInode>> {
         let mut at = InodeId::ROOT;
         for name in path.split('/') {
             let Some(next) = self.entry(at, name.as_bytes())? else { return Ok(None) };
@@ -175,7 +175,7 @@ impl Reader<'_> {
         from: &mut Option<Vec<u8>>,
         limit: usize,
     ) -> FsResult<Option<String>> {
-        let page = self.scan_prefix(&[LINK], from.as_deref(), limit);
+        let page = self.scan_prefix(&[HARD_LINK_TABLE], from.as_deref(), limit);
         *from = page.last().map(|(k, _)| after(k));
         let path_at = |k: &[u8], at| -> FsResult<String> {
             let names = self.path_of(InodeId(u64_at(k, at)?))?;
@@ -223,20 +223,20 @@ impl Ctx<'_> {
                 self.bill(&before, gone.id, gone.owner, format!("/{}", gone.path))?;
             }
             self.kv.put(&[USER_TABLE], &codec::encode(user_table));
-            self.follow_user_table()?;
+            self.sync_with_user_table()?;
         }
         Ok(())
     }
 
     /// Writes all records that follow from the user table, and begins the volume pass if stamps
     /// have become wrong.
-    pub(crate) fn follow_user_table(&mut self) -> FsResult<()> {
+    pub(crate) fn sync_with_user_table(&mut self) -> FsResult<()> {
         let user_table = self.read().user_table()?;
         self.kv.set_counter(Counter::UserTable, user_table.version);
         self.kv.set_counter(Counter::Volumes, user_table.volumes.len() as u64);
         let mut new = paths_of(&user_table);
         let mut changed = Vec::new();
-        for (k, v) in self.read().scan_prefix(&[VOLUME_PATH], None, usize::MAX) {
+        for (k, v) in self.read().scan_prefix(&[VOLUME_PATH_TABLE], None, usize::MAX) {
             if new.get(&k) == Some(&v) {
                 new.remove(&k);
             } else {
@@ -262,10 +262,10 @@ impl Ctx<'_> {
             };
             let is_listed = dir.dir.as_ref().is_some_and(Directory::is_complete);
             if is_listed && !self.read().has_entries(dir.id) {
-                dir.volume = self.read().stamp_for(&dir)?;
+                dir.volume = self.read().expected_volume_of(&dir)?;
                 self.save(dir)?;
             } else {
-                self.begin_pass();
+                self.begin_volume_pass();
             }
         }
         Ok(())
@@ -276,33 +276,34 @@ impl Ctx<'_> {
     pub(crate) fn end_grants(&mut self, files: &[InodeId]) -> FsResult<()> {
         for &inode in files {
             if self.read().has_deleted(inode)? {
-                self.notify(Notice::Drop { inode, alloc_limit: FILE_BYTES_MAX })?;
+                self.queue_primary_notice(Notice::Drop { inode, alloc_limit: FILE_BYTES_MAX })?;
             } else if self.read().inode(inode).is_ok() {
-                self.fence(inode)?;
+                self.fence_generation(inode)?;
             }
         }
         Ok(())
     }
 
     /// Begins the volume pass, from the first inode.
-    pub(crate) fn begin_pass(&mut self) {
+    pub(crate) fn begin_volume_pass(&mut self) {
         self.kv.set_counter(Counter::StampFrom, 1);
     }
 
     /// Corrects the stamps of up to `limit` more inodes.
-    pub(crate) fn stamp(&mut self, limit: u32) -> FsResult<()> {
+    pub(crate) fn update_volume_ids(&mut self, limit: u32) -> FsResult<()> {
         let from = self.read().counter(Counter::StampFrom)?;
         if from == 0 {
             return Ok(());
         }
         let limit = limit.clamp(1, 10_000) as usize;
-        let page = self.read().scan_prefix(&[INODE], Some(&key(INODE, &[&be(from)])), limit);
+        let page =
+            self.read().scan_prefix(&[INODE_TABLE], Some(&key(INODE_TABLE, &[&be(from)])), limit);
         let mut next = 0;
         for (k, _) in &page {
             next = u64_at(k, 1)?;
             // A record that can't be read is skipped: `ebb fsck` reports it.
             let Ok(Some(mut n)) = self.read().find_inode(InodeId(next)) else { continue };
-            if let Ok(volume) = self.read().stamp_for(&n)
+            if let Ok(volume) = self.read().expected_volume_of(&n)
                 && volume != n.volume
             {
                 n.volume = volume;
