@@ -15,7 +15,8 @@ const MEMORY_RESERVE_BYTES: u64 = 256 << 20;
 /// The disk space and memory that are available to data nodes on this machine.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct MachineCapacity {
-    /// Nodes that have a directory, also those that are starting.
+    /// Number of data nodes that have a directory on this host, including those that are still
+    /// starting.
     nodes: u32,
     disk_bytes: u64,
     /// Free bytes of the disk, plus the bytes that the nodes already use.
@@ -25,7 +26,8 @@ pub struct MachineCapacity {
 }
 
 impl MachineCapacity {
-    /// Measures this machine. The cluster's directory need not exist.
+    /// Measures the disk space and memory that data nodes can use on this host. The cluster's
+    /// directory need not exist.
     pub fn measure(layout: &Layout) -> Self {
         let nodes = layout.nodes();
         let disk = nodes.ancestors().find_map(|dir| nix::sys::statvfs::statvfs(dir).ok());
@@ -61,9 +63,9 @@ impl MachineCapacity {
             u32::try_from(usable.saturating_sub(reserve) / each.max(1)).unwrap_or(u32::MAX)
         };
         let on_disk = |reserve| fit(self.disk_usable_bytes, reserve, device_bytes);
-        // A new node must leave 1.25 times the reserve free, so that the metadata can grow. An
-        // existing node is removed only if less than the reserve itself is free. The last node
-        // always stays.
+        // A new node may start only if 1.25 times the disk's reserve stays free, so that the
+        // metadata can grow. An existing node is removed only if less than the reserve itself is
+        // free. The last node always stays.
         let reserve = reserve_bytes(self.disk_bytes);
         let disk = on_disk(reserve + reserve / 4).max(on_disk(reserve).max(1).min(self.nodes));
         // Free memory changes from second to second, so a lack of it never removes a node.
@@ -73,12 +75,14 @@ impl MachineCapacity {
     }
 }
 
-/// Whether `bytes` more fit into memory, beside the reserve.
+/// Whether `bytes` more fit into this host's free memory, without touching
+/// [`MEMORY_RESERVE_BYTES`].
 pub(crate) fn fits_in_memory(bytes: u64) -> bool {
     bytes.saturating_add(MEMORY_RESERVE_BYTES) <= free_memory_bytes()
 }
 
-/// The number after `name` in a file of the kernel; with an empty name, the file's first number.
+/// Reads a file in `/proc` or `/sys`, and returns the number on the line that starts with `name`.
+/// With an empty `name`, returns the file's first number.
 fn read_number(file: &Path, name: &str) -> Option<u64> {
     let text = std::fs::read_to_string(file).ok()?;
     text.lines().find_map(|line| line.strip_prefix(name))?.split_whitespace().next()?.parse().ok()
@@ -108,7 +112,7 @@ fn free_bytes_in_cgroups(root: &Path, groups: &str) -> Option<u64> {
         };
         let free = |group: &Path| {
             let dir = root.join(group);
-            // The kernel drops cached files when it needs their memory.
+            // Count the page cache as free, because the kernel drops it when it needs the memory.
             let cached = ["active_file ", "inactive_file "]
                 .map(|name| read_number(&dir.join("memory.stat"), &format!("{total}{name}")));
             let used =

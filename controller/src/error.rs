@@ -8,30 +8,30 @@ pub enum ControllerError {
     /// A file or directory could not be used.
     #[error("cannot {action} {}: {source}", path.display())]
     File {
-        /// The step, as in "cannot read".
+        /// The verb for the failed operation, such as "read" in "cannot read".
         action: &'static str,
-        /// The file or directory.
+        /// The file or directory that could not be used.
         path: PathBuf,
-        /// The cause.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// The directory has other files in it.
+    /// The directory given for a new cluster already contains unrelated files.
     #[error("{} is not empty and holds no Ebbtide cluster: choose another --dir, or empty it", .0.display())]
     NotACluster(PathBuf),
-    /// The configuration does not parse.
+    /// One of the cluster's own files, such as `cluster.toml`, can't be parsed.
     #[error("{} is damaged ({reason}): restore it, or remove the directory after saving its s3/ folder", path.display())]
     BadConfig {
-        /// The file.
+        /// The damaged file.
         path: PathBuf,
-        /// The cause.
+        /// The parser's error message.
         reason: String,
     },
-    /// The file that `ebb up --config` names.
+    /// The settings file given with `ebb up --config` is invalid.
     #[error("{}: {reason}", path.display())]
     Tuning {
-        /// The file.
+        /// The settings file.
         path: PathBuf,
-        /// The mistake.
+        /// What is wrong with the settings.
         reason: String,
     },
     /// Another controller runs this cluster.
@@ -51,7 +51,8 @@ pub enum ControllerError {
 }
 
 impl ControllerError {
-    /// Wraps an I/O error with what was tried on what.
+    /// Returns a closure for `map_err` that adds the failed `action` and its `path` to an I/O
+    /// error.
     pub fn file(
         action: &'static str,
         path: impl Into<PathBuf>,

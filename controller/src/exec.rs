@@ -15,16 +15,16 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// Timeout of one call.
+/// Timeout of one run of the operator's program, to start or stop a machine.
 const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for stopping all machines when the cluster shuts down. `ebb down` waits longer than
 /// this.
 const STOP_ALL_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A warning quotes at most this many characters of a call's error.
+/// Maximum number of characters that a warning quotes from the error of the operator's program.
 const ERROR_CHARS_MAX: usize = 300;
 
-/// A call whose process is still running.
+/// A run of the operator's program, to start or stop a machine, that hasn't exited yet.
 #[derive(Debug)]
 struct RunningCall {
     call: Call,
@@ -41,7 +41,8 @@ pub struct Exec {
     pub machines: Machines,
     running: Vec<RunningCall>,
     call_timeout: Duration,
-    /// The content of `machines.json`.
+    /// The content that was last written to `machines.json`, to skip writes that would change
+    /// nothing.
     saved: Vec<u8>,
 }
 
@@ -57,12 +58,13 @@ pub fn load(layout: &Layout) -> Result<Machines, Error> {
 }
 
 impl Exec {
-    /// Takes the machines of the previous controller over, and kills its calls that still run.
+    /// Loads the list of machines that the previous controller has started. Kills any runs of the
+    /// operator's program that it left behind.
     pub fn resume(layout: Layout, program: PathBuf, now_ms: u64) -> Result<Self, Error> {
         let mut machines = load(&layout)?;
         for name in machines.names() {
             if let Some(pid) = process::running_pid(&layout, &name) {
-                // The process may just have ended.
+                // Ignore an error: the process may just have exited.
                 let _ = killpg(pid, Signal::SIGKILL);
             }
         }
@@ -132,7 +134,7 @@ impl Exec {
         self.layout.run(&format!("{name}.out"))
     }
 
-    /// The last line that a call printed.
+    /// Returns the last non-empty line that the operator's program printed to stdout in this call.
     fn last_line(&self, call: &Call) -> String {
         let text = std::fs::read(self.stdout_path(&call.name)).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
@@ -157,8 +159,8 @@ impl Exec {
             .process_group(0)
             .spawn()
             .map_err(Error::file("run", &self.program))?;
-        // If the pid file is missing, the next controller can't kill this call. It still stops the
-        // machine.
+        // Ignore a failed write. Without the pid file a later controller can't kill this run of the
+        // program, but it still stops the machine.
         let _ = process::write_pid(&self.layout, name, Pid::from_raw(child.id() as i32));
         Ok(child)
     }
@@ -173,13 +175,14 @@ impl Exec {
         Ok(())
     }
 
-    /// Stops all machines. Call this only when S3 has all data. If some can't be stopped, the next
-    /// controller tries again.
+    /// Stops all machines that the operator's program has started. Call this only when S3 has all
+    /// data. If some can't be stopped, the next controller tries again.
     pub async fn stop_all(&mut self, meta: &[String], started: Instant) -> Result<(), Error> {
         self.machines.stop_all();
         let deadline = Instant::now() + STOP_ALL_TIMEOUT;
         while !self.machines.names().is_empty() && Instant::now() < deadline {
-            // The only possible error is that `machines.json` can't be saved. It is reported below.
+            // Ignore the error: it can only be that `machines.json` wasn't saved, which the `save`
+            // below reports.
             let _ = self.poll_calls(meta, started.elapsed().as_millis() as u64);
             tokio::time::sleep(STOP_POLL_INTERVAL).await;
         }

@@ -30,9 +30,10 @@ use std::path::{Path, PathBuf};
 pub struct ClusterConfig {
     /// The cluster's id.
     pub cluster: ClusterIdHex,
-    /// Bucket and prefix; `s3://ebb` on the embedded server if `--bucket` was not given.
+    /// The bucket and key prefix, as an `s3://` URL. Without `--bucket`, it is `s3://ebb` on the
+    /// embedded S3 server.
     pub bucket: String,
-    /// Endpoint of another S3 server; `None` together with `--bucket` means AWS.
+    /// The URL of an external S3 server. If `None`, the bucket from `--bucket` is on AWS.
     pub endpoint: Option<String>,
     /// The cluster uses the embedded S3 server.
     pub embedded_s3: bool,
@@ -54,16 +55,18 @@ pub struct ClusterConfig {
     pub meta_port: u16,
     /// Port of the embedded S3 server; 0 until it is known.
     pub s3_port: u16,
-    /// Port of the gateway, unless its setting names one; 0 until it is known.
+    /// The port that the S3 gateway has chosen, used if the setting `gateway` has no port; 0 until
+    /// it is known.
     #[serde(default)]
     pub gateway_port: u16,
-    /// The controller's port for metrics, unless its setting names one.
+    /// The port on which the controller serves metrics, used if the setting `metrics` has no port.
     #[serde(default)]
     pub metrics_port: u16,
-    /// Port of the page, unless its setting names one; 0 until it is known.
+    /// The port that was chosen for the web page, used if the setting `page` has no port; 0 until
+    /// it is known.
     #[serde(default)]
     pub page_port: u16,
-    /// Copies of dirty data.
+    /// Number of copies of dirty data, each on another data node.
     #[serde(default = "one_copy")]
     pub replicas: u8,
     /// The next start may take the bucket over from another cluster that didn't release it.
@@ -72,7 +75,7 @@ pub struct ClusterConfig {
     /// The cluster writes nothing to the bucket.
     #[serde(default)]
     pub read_only: bool,
-    /// How new objects are stored.
+    /// The encryption and storage class of objects that the cluster uploads.
     #[serde(default)]
     pub new_objects: NewObjects,
     /// The attributes of objects from other writers, which have no owner and mode of their own.
@@ -86,12 +89,13 @@ pub struct ClusterConfig {
     pub voters: Vec<Voter>,
 }
 
-/// How new objects are stored. A field that is `None` means the bucket's default.
+/// The encryption and storage class of objects that the cluster uploads. A field that is `None`
+/// means the bucket's default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewObjects {
-    /// The kind of encryption, by S3's name.
+    /// The kind of server-side encryption, by S3's name for it.
     pub sse: Option<String>,
-    /// The KMS key of that encryption.
+    /// The id of the KMS key for server-side encryption.
     pub sse_kms_key_id: Option<String>,
     /// The storage class, by S3's name.
     pub storage_class: Option<String>,
@@ -101,9 +105,9 @@ pub struct NewObjects {
 /// that is `None` means the servers' default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForeignObjects {
-    /// The owner.
+    /// The user id that owns such files and directories.
     pub uid: u32,
-    /// The group.
+    /// The group id of such files and directories.
     pub gid: u32,
     /// The permission bits of files.
     pub file_mode: Option<u32>,
@@ -112,7 +116,7 @@ pub struct ForeignObjects {
 }
 
 impl ClusterConfig {
-    /// The voters. A port of 0 is not known yet.
+    /// Returns the metadata servers (Raft voters) on this host. A port of 0 is not known yet.
     pub fn voters(&self) -> Vec<Voter> {
         if self.voters.is_empty() {
             return vec![Voter { id: 1, port: self.meta_port, join: false }];
@@ -157,7 +161,8 @@ impl<'de> Deserialize<'de> for ClusterIdHex {
     }
 }
 
-/// Where the servers of a running cluster are (`run/endpoints.json`). Commands read this file.
+/// The addresses of a running cluster's servers. The controller writes them to
+/// `run/endpoints.json`, where `ebb` commands read them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Endpoints {
     /// Metadata servers, host:port.
@@ -168,7 +173,8 @@ pub struct Endpoints {
     pub controller_pid: i32,
 }
 
-/// The name of a data node's process and directory is this prefix and a number.
+/// Returns the prefix of the names of data nodes on this medium. A node's process and directory are
+/// named by this prefix and a number.
 pub(crate) const fn prefix_of(medium: Medium) -> &'static str {
     match medium {
         Medium::Device => "node-",
@@ -196,7 +202,7 @@ impl Layout {
     pub fn dir(&self) -> &Path {
         &self.dir
     }
-    /// `cluster.toml`
+    /// Returns the path of `cluster.toml`, which has the settings of `ebb up`.
     pub fn config(&self) -> PathBuf {
         self.dir.join("cluster.toml")
     }
@@ -212,11 +218,12 @@ impl Layout {
     pub fn meta(&self, id: u64) -> PathBuf {
         self.dir.join(voters::process_name(id))
     }
-    /// `voters.json`
+    /// Returns the path of `voters.json`, which lists the metadata servers on this host.
     pub fn voters(&self) -> PathBuf {
         self.dir.join("voters.json")
     }
-    /// `machines.json`
+    /// Returns the path of `machines.json`, which lists the remote machines that were started for
+    /// data nodes.
     pub fn machines(&self) -> PathBuf {
         self.dir.join("machines.json")
     }
@@ -228,7 +235,7 @@ impl Layout {
     pub fn node(&self, name: &str) -> PathBuf {
         self.nodes().join(name)
     }
-    /// A pid file, ready file or lock file.
+    /// Returns the path of a file in `run/`, such as a pid file or a lock file.
     pub fn run(&self, file: &str) -> PathBuf {
         self.dir.join("run").join(file)
     }
@@ -244,7 +251,7 @@ impl Layout {
         ids.into_iter().any(has)
     }
 
-    /// `run/endpoints.json`
+    /// Returns the path of `run/endpoints.json`, which has the addresses of the running servers.
     pub fn endpoints(&self) -> PathBuf {
         self.run("endpoints.json")
     }
@@ -334,7 +341,8 @@ impl Layout {
     }
 }
 
-/// Replaces a file. After a crash the old or the new content is there. Only the owner may read it.
+/// Replaces a file atomically and durably: after a crash it has either the old or the new content.
+/// The file gets mode 0600.
 pub fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     let parent = path.parent().unwrap_or(Path::new("."));
     let tmp = path.with_extension(format!("tmp{}", std::process::id()));

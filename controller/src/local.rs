@@ -1,4 +1,4 @@
-//! The provisioner: runs all servers of a cluster on this machine, as processes of one program.
+//! Runs all servers of a cluster on this host, as supervised processes of one program.
 
 use crate::error::ControllerError as Error;
 use crate::layout::{ClusterConfig, Layout, medium_of, prefix_of, write_atomically};
@@ -49,9 +49,10 @@ pub trait Launch: Send + Sync {
     ) -> Result<CommandSpec, Error>;
 }
 
-/// Node ids remembered for each process.
+/// Maximum number of node ids that are remembered for one data node process, which gets a new id
+/// whenever it loses its store.
 const REMEMBERED_NODE_IDS_MAX: usize = 16;
-/// Time that a server has to stop by itself.
+/// How long a server has to exit after SIGTERM, before it gets SIGKILL.
 const STOP_GRACE: Duration = Duration::from_secs(10);
 
 /// All processes of a local cluster.
@@ -125,7 +126,8 @@ impl<L: Launch> LocalCluster<L> {
             self.config.meta_port = port;
         }
         if self.voters.values().all(|p| p.ready(&self.layout).is_some()) {
-            // All voters serve, so the bucket is this cluster's: later starts needn't steal it.
+            // All metadata servers are running, so this cluster now owns the bucket. Clear the
+            // flag, so that later starts don't take the bucket from another cluster.
             self.config.steal_bucket = false;
         }
         if !self.config.tuning.gateway.is_empty() && !self.config.meta_addresses().is_empty() {
@@ -152,8 +154,8 @@ impl<L: Launch> LocalCluster<L> {
                 if medium_of(process.name()) == Some(Medium::Memory)
                     && let Err(error) = memory::make_directory(&self.layout.node(process.name()))
                 {
-                    // The other nodes take the memory node's groups. `desired_memory_nodes` returns
-                    // a warning.
+                    // Go on without the memory node: other nodes take its placement groups, and
+                    // `desired_memory_nodes` warns the operator.
                     tracing::debug!(%error, "cannot start the memory node");
                     continue;
                 }
@@ -167,7 +169,7 @@ impl<L: Launch> LocalCluster<L> {
         Ok(())
     }
 
-    /// Adds a process for each voter of the configuration.
+    /// Begins to supervise each configured metadata server that isn't supervised yet.
     fn find_voters(&mut self) {
         for voter in self.config.voters() {
             let adopt = || Process::adopt(&self.layout, &process_name(voter.id));
@@ -175,8 +177,8 @@ impl<L: Launch> LocalCluster<L> {
         }
     }
 
-    /// Finds voters that were removed from the group, but whose directories an earlier controller
-    /// didn't delete. Without `voters.json` no voter was ever removed.
+    /// Finds metadata servers that were removed from the Raft group, but whose directories an
+    /// earlier controller didn't delete. Without `voters.json` no server was ever removed.
     fn find_former_voters(&mut self) -> Result<(), Error> {
         let Some(Voters { next, .. }) = Voters::load(&self.layout)? else { return Ok(()) };
         for id in (1..next).filter(|id| self.layout.meta(*id).is_dir()) {
@@ -186,7 +188,8 @@ impl<L: Launch> LocalCluster<L> {
         Ok(())
     }
 
-    /// Stops voters that were removed from the group, and deletes their directories.
+    /// Stops the metadata servers that were removed from the Raft group, and deletes their
+    /// directories.
     pub async fn retire_voters(&mut self) -> Result<(), Error> {
         if let Some(voters) = Voters::load(&self.layout)? {
             self.config.voters = voters.voters;
@@ -328,23 +331,26 @@ fn remove(dir: &Path) -> Result<(), Error> {
     }
 }
 
-/// The port in a ready file, which has `{"address": "host:port"}`.
+/// Returns the port on which a server listens, from `{"address": "host:port"}` in the file that it
+/// writes when it is ready.
 fn port_of(process: &Process, layout: &Layout) -> Option<u16> {
     port_in(process, layout, "address")
 }
 
-/// The port of an address in a ready file.
+/// Returns the port of the `host:port` under `key`, in the JSON file that a server writes when it
+/// is ready.
 fn port_in(process: &Process, layout: &Layout, key: &str) -> Option<u16> {
     let ready = process.ready(layout)?;
     ready.get(key)?.as_str()?.rsplit_once(':')?.1.parse().ok()
 }
 
-/// The content of a data node's ready file. A copy is kept in the node's directory.
+/// A data node's id and ports, which it writes to its ready file once it has registered. The
+/// controller keeps a copy in the node's directory.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Record {
     /// The node's id.
     pub node: u32,
-    /// One port per core.
+    /// The ports on which the data node listens, one per core.
     pub ports: Vec<u16>,
 }
 
@@ -366,16 +372,18 @@ impl Record {
         ids.into_iter().map(NodeId).collect()
     }
 
-    /// Reads the record of a node.
+    /// Reads the saved id and ports of the data node with this process name.
     pub fn load(layout: &Layout, name: &str) -> Option<Self> {
         serde_json::from_str(&std::fs::read_to_string(Self::path(layout, name)).ok()?).ok()
     }
 
-    /// Stores the record of a ready node, if it has changed.
+    /// Copies a running data node's id and ports from its ready file into its directory, if they
+    /// have changed.
     fn save_if_changed(layout: &Layout, process: &Process) -> Result<(), Error> {
         let Some(ready) = process.ready(layout) else { return Ok(()) };
         let Ok(reported) = serde_json::from_value::<Self>(ready) else { return Ok(()) };
-        // If the node's directory was deleted while the node runs, the next process makes it again.
+        // Save nothing if the node's directory was deleted while the node runs. The node's next
+        // process creates the directory again.
         let has_changed = Self::load(layout, process.name()).as_ref() != Some(&reported);
         if !has_changed || !layout.node(process.name()).is_dir() {
             return Ok(());

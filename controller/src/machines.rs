@@ -21,21 +21,23 @@ use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState};
 use ebb_metaplane_protocol::ClusterStatus;
 use serde::{Deserialize, Serialize};
 
-/// At most this many calls run at the same time.
+/// Maximum number of concurrent runs of the operator's program that starts and stops machines.
 const CONCURRENT_CALLS_MAX: usize = 16;
 /// No machine is started while this many machines can't be stopped.
 const UNSTOPPABLE_MACHINES_MAX: usize = 3;
-/// Timeout from the call of `start` until its node has registered.
+/// Maximum time from calling the operator's program with `start` until the new data node has
+/// registered. After that, the machine is stopped.
 const REGISTRATION_TIMEOUT_MS: u64 = 600_000;
-/// Backoff after the first failure. It doubles with each further failure.
+/// Pause after the first failure to start or stop a machine. It doubles with each further failure.
 const BACKOFF_MS_MIN: u64 = 5_000;
 const BACKOFF_MS_MAX: u64 = 300_000;
-/// A node that has been cut off for this long is replaced. Most reboots take less time.
+/// A data node that has been unreachable for this long is replaced by a new machine. Most reboots
+/// take less time.
 const REPLACE_SILENT_NODE_AFTER_MS: u64 = 120_000;
 /// The assumed start time of a node, until a real start has been measured.
 const ASSUMED_NODE_START_MS: u64 = 60_000;
 
-/// The action that the program is called with.
+/// What the operator's program is asked to do with a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
     /// Start a data node, and print its address.
@@ -44,20 +46,20 @@ pub enum Verb {
     Stop,
 }
 
-/// A call of the program.
+/// One call of the operator's program, to start or stop the machine of a data node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
-    /// The first argument.
+    /// The program's first argument: `start` or `stop`.
     pub verb: Verb,
-    /// The second argument, the machine's name.
+    /// The program's second argument: the machine's name.
     pub name: String,
 }
 
-/// Consecutive failures of a call, and the backoff that follows from them.
+/// Counts consecutive failures to start or stop a machine, and computes the exponential backoff.
 #[derive(Clone, Debug, Default)]
 struct FailureBackoff {
     count: u32,
-    /// No call is made before this time.
+    /// The end of the backoff, on the controller's clock. The call isn't repeated before then.
     until_ms: u64,
     /// The error of the last failure.
     why: String,
@@ -80,29 +82,30 @@ struct Machine {
     name: String,
     /// HOST:PORT of the data node. `None`: `start` has not succeeded.
     address: Option<String>,
-    /// The data node's number, once it has joined.
+    /// The id of the machine's data node, once that node has joined the cluster.
     node: Option<u32>,
     /// The machine is to be stopped.
     leaves: bool,
     /// A call of the program for this machine is running.
     #[serde(skip)]
     has_running_call: bool,
-    /// When the machine's start began.
+    /// When the machine's start began, on the controller's clock.
     #[serde(skip)]
     since_ms: u64,
-    /// Failed calls of `stop`.
+    /// The consecutive failures to stop this machine, with their backoff.
     #[serde(skip)]
     failures: FailureBackoff,
 }
 
 impl Machine {
-    /// The data node that is alive at the machine's address.
+    /// Finds the live data node that has registered with this machine's address.
     fn live_node_at_address(&self, status: &ClusterStatus) -> Option<NodeId> {
         let address = self.address.as_ref()?;
         let is_here =
             |n: &&NodeInfo| n.ports.iter().any(|port| *address == format!("{}:{port}", n.host));
         let here = status.map.nodes.iter().filter(is_here).map(|n| n.id);
-        // A lost node of an earlier start may have had the same address.
+        // Consider only live nodes, and take the newest: a lost node of an earlier machine may have
+        // had the same address.
         here.filter(|id| is_node_alive(status, *id)).max()
     }
 
@@ -112,7 +115,8 @@ impl Machine {
     }
 }
 
-/// The machines that the program was asked to start. Stored in `machines.json`.
+/// The remote machines that the operator's program was asked to start for data nodes. Stored in
+/// `machines.json`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Machines {
     /// The number in the newest machine's name.
@@ -120,7 +124,7 @@ pub struct Machines {
     /// Time from the call of `start` until the node served, in ms, as measured last.
     start_ms: Option<u64>,
     machines: Vec<Machine>,
-    /// Failed starts.
+    /// The consecutive failures to start a machine, with their backoff.
     #[serde(skip)]
     failures: FailureBackoff,
 }
@@ -176,15 +180,16 @@ impl Machines {
         self.machines.iter().filter(|m| !m.leaves)
     }
 
-    /// Whether a node is waiting to join although the program didn't print its address.
+    /// Whether a data node is waiting to join, although the operator's program hasn't printed its
+    /// address for any machine.
     fn is_unannounced(&self, status: &ClusterStatus, node: NodeId) -> bool {
         status.map.node(node).is_some_and(|n| n.state == NodeState::Joining)
             && !status.map.is_in_memory(node)
             && self.machines_not_stopping().all(|m| m.node(status) != Some(node))
     }
 
-    /// All nodes that the planner counts: those that the program started, and those that were in
-    /// the cluster before the program was configured.
+    /// Lists the data nodes for the planner: those that the operator's program has started, and
+    /// those that were in the cluster before that program was configured. Lost nodes are left out.
     fn processes(&self, status: &ClusterStatus) -> Vec<NodeProcess> {
         let is_lost = |node: &NodeId| {
             status
@@ -192,8 +197,8 @@ impl Machines {
                 .iter()
                 .any(|c| c.node == *node && c.since_ms >= REPLACE_SILENT_NODE_AFTER_MS)
         };
-        // Lost nodes are given to the planner as `former` ids. So it removes a lost node from the
-        // map once the node has no group, and then its machine is stopped.
+        // Pass lost nodes to the planner as `former` ids. The planner then removes each from the
+        // cluster map once it has no placement group, and after that its machine is stopped.
         let lost: Vec<NodeId> =
             self.machines_not_stopping().filter_map(|m| m.node(status)).filter(is_lost).collect();
         let own = self.machines_not_stopping().map(|m| NodeProcess {
@@ -225,7 +230,8 @@ impl Machines {
         self.machines.push(Machine { name, since_ms: now_ms, ..Machine::default() });
     }
 
-    /// Marks a machine to be stopped. Its node must have left the map (I8).
+    /// Marks a machine to be stopped. Its data node must already be removed from the cluster map,
+    /// so that no data is lost (I8).
     pub fn stop(&mut self, name: &str) {
         self.machines.iter_mut().filter(|m| m.name == name).for_each(|m| m.leaves = true);
     }
@@ -235,7 +241,8 @@ impl Machines {
         self.machines.iter_mut().for_each(|m| m.leaves = true);
     }
 
-    /// The calls to make now. The caller must report the result of each call to [`Self::ended`].
+    /// Returns the calls of the operator's program that are due now, and marks them as running. The
+    /// caller must report the result of each call to [`Self::ended`].
     pub fn calls(&mut self, now_ms: u64) -> Vec<Call> {
         let running = self.machines.iter().filter(|m| m.has_running_call).count();
         let is_due = |m: &&mut Machine| {
@@ -269,7 +276,8 @@ impl Machines {
                 self.machines.remove(at);
             }
             (Verb::Start, Ok(_), Some(other)) => {
-                // No `stop`: it might stop the other machine, which may have data.
+                // The program printed the address of another machine. Forget this machine without
+                // calling `stop`, which might stop the other machine and lose its data.
                 self.machines.remove(at);
                 let why = format!("{name}: it printed the address of {other}");
                 self.failures.add(why, now_ms);
@@ -296,7 +304,8 @@ impl Machines {
         self.machines.iter().map(|m| m.name.clone()).collect()
     }
 
-    /// Warnings for the operator.
+    /// Returns warnings for the operator: machines that can't be started or stopped, and unknown
+    /// nodes that wait to join.
     pub fn warnings(&self, status: &ClusterStatus) -> Vec<String> {
         let mut warnings = Vec::new();
         if self.failures.count > 0 {
@@ -309,7 +318,8 @@ impl Machines {
                 "{name} could not be stopped, and its machine may still run; trying again. {why}"
             ));
         }
-        // While a start runs, its node may have registered before its address is known.
+        // Warn about unknown nodes only while no start is running: a new node may register before
+        // the program has printed its address.
         if self.machines_not_stopping().all(|m| m.address.is_some()) {
             for n in status.map.nodes.iter().filter(|n| self.is_unannounced(status, n.id)) {
                 let (id, host) = (n.id, &n.host);

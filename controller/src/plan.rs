@@ -25,13 +25,14 @@ use ebb_metaplane_protocol::job::CUT_OFF_WAIT_MS;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use std::cmp::Reverse;
 
-/// A node whose last heartbeat is older than this gets no groups.
+/// Maximum age of a data node's last heartbeat for the node to count as alive. Only live nodes are
+/// activated.
 pub const SILENT_MS_MAX: u64 = 5_000;
-/// A spare (a node that an operator started, and that is still `Joining`) is removed from the map
-/// when it has been cut off for this long.
+/// A spare (a data node that an operator started, and that is still `Joining`) is removed from the
+/// cluster map when it has been unreachable for this long.
 const SPARE_SILENCE_MS_MAX: u64 = 60_000;
 
-/// A data node's process, as the provisioner knows it.
+/// A data node's process, as input to the planner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeProcess {
     /// The process's name (`node-3`).
@@ -42,13 +43,14 @@ pub struct NodeProcess {
     pub former: Vec<NodeId>,
     /// The process has been restarted before, and is not running now.
     pub has_failed: bool,
-    /// Nodes of a lower rank join first, and leave last.
+    /// The node's priority: nodes of a lower rank are activated first, and drained last. In
+    /// Kubernetes it is the pod's ordinal.
     pub rank: u32,
 }
 
-/// The nodes of a cluster whose processes run on other machines: all registered nodes, except lost
-/// ones. An active node that is cut off may be lost for good, so it must not make its replacement a
-/// surplus node.
+/// Lists the registered data nodes of a medium for the planner, when their processes run on other
+/// machines. Unreachable active nodes are left out: they may be lost for good, and must not make
+/// their replacements look like a surplus.
 pub fn registered(status: &ClusterStatus, medium: Medium) -> Vec<NodeProcess> {
     let process = |n: &NodeInfo| NodeProcess {
         name: format!("{}:{}", n.host, n.id),
@@ -66,7 +68,7 @@ pub fn registered(status: &ClusterStatus, medium: Medium) -> Vec<NodeProcess> {
     status.map.nodes.iter().filter(|n| n.medium() == medium && !is_lost(n)).map(process).collect()
 }
 
-/// A step towards the desired cluster.
+/// One action that the planner asks for, to bring the cluster to its desired number of data nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Call the metadata plane.
@@ -77,8 +79,8 @@ pub enum Action {
     StopNode(String),
 }
 
-/// The plan for nodes on other machines, whose processes this controller doesn't start or stop. A
-/// node that is `Gone` ends by itself.
+/// Returns the next admin calls for a cluster whose data nodes run on other machines, and aren't
+/// started or stopped by this controller. A node that is `Gone` exits by itself.
 pub fn plan_elsewhere(status: &ClusterStatus) -> Vec<AdminCall> {
     let calls =
         plan(status, &registered(status, Medium::Device)).into_iter().filter_map(|action| {
@@ -130,7 +132,8 @@ pub fn plan_with_memory(
 ) -> Vec<Action> {
     let mut actions = Vec::new();
     if status.shutting_down {
-        // `ebb down` flushes without moving groups or starting nodes.
+        // Plan nothing during a shutdown: `ebb down` flushes without moving placement groups or
+        // starting nodes.
         return actions;
     }
     let is_asleep = status.desired_nodes == 0 && status.wake_nodes > 0;
@@ -176,8 +179,8 @@ fn plan_medium(
     let rank = |node: NodeId| processes.iter().find(|p| p.node == Some(node)).map(|p| p.rank);
     let is_cut_off = |node: NodeId| cut_off(status, node).is_some();
 
-    // R100: a node that is cut off doesn't count towards the desired number. If active nodes are
-    // missing, draining nodes are reactivated first, because they have data. Then new nodes join.
+    // Unreachable nodes don't count towards the desired number (R100). If active nodes are missing,
+    // reactivate draining nodes first, because they still have data. Then activate new nodes.
     let mut active = nodes_in(status, NodeState::Active);
     let is_replaced = |node| processes.iter().any(|p| p.node.is_some() && p.former.contains(&node));
     active.retain(|node| has_process(*node) || !is_cut_off(*node) && !is_replaced(*node));
@@ -192,11 +195,12 @@ fn plan_medium(
     actions.extend(activated.iter().map(|node| set(*node, NodeState::Active)));
     draining.retain(|node| !activated.contains(node));
 
-    // A new leader needs some seconds to know which nodes are alive.
+    // Drain nodes only when each active node is known to be alive or unreachable. A new leader
+    // needs some seconds to find that out.
     let is_known = |node: &NodeId| is_node_alive(status, *node) || is_cut_off(*node);
     if active.iter().all(is_known) {
-        // Drain dead nodes first, then those of a higher rank, then those without groups. Among the
-        // rest the youngest nodes have the least data.
+        // Drain dead nodes first, then those of a higher rank, then those without placement groups.
+        // Among the rest, drain the youngest, which have the least data.
         let has_groups = |node| status.map.groups_of(node).next().is_some();
         active.sort_by_key(|&n| {
             (is_node_alive(status, n), Reverse(rank(n)), has_groups(n), Reverse(n))
@@ -206,8 +210,8 @@ fn plan_medium(
         actions.extend(surplus.chain(needless).map(|node| set(*node, NodeState::Draining)));
     }
 
-    // A process that hasn't registered yet may turn out to be any node of the map that has no known
-    // process. So it is stopped only if every node is accounted for.
+    // A process that hasn't registered yet may turn out to be any node in the cluster map that has
+    // no known process, and may have data. So stop such a process only if the map has no such node.
     let is_accounted_for = |n: &NodeInfo| {
         has_process(n.id)
             || !is_node_alive(status, n.id)
@@ -215,7 +219,8 @@ fn plan_medium(
                     || processes.iter().any(|p| p.former.contains(&n.id)))
     };
     let is_needless = missing == 0 && status.map.nodes.iter().all(is_accounted_for);
-    // Count the processes that fill a desired slot: those that run or start, except draining ones.
+    // Count the processes that count towards the desired number of nodes: those that are running or
+    // starting, except draining ones.
     let mut staying = 0;
     for p in processes {
         let stop = || Action::StopNode(p.name.clone());
@@ -261,7 +266,8 @@ fn plan_medium(
 fn can_remove_lost_node(status: &ClusterStatus, processes: &[NodeProcess], node: NodeId) -> bool {
     let is = |state| status.map.node(node).is_some_and(|n| n.state == state);
     let draining = is(NodeState::Draining) || is(NodeState::Leaving);
-    // A process that hasn't registered yet may be this node.
+    // A joining node is orphaned only if all processes have registered under other ids: an
+    // unregistered process may still turn out to be this node.
     let orphaned = is(NodeState::Joining)
         && processes.iter().all(|p| p.node.is_some_and(|registered| registered != node));
     let replaced = processes.iter().any(|p| p.former.contains(&node))
@@ -269,8 +275,9 @@ fn can_remove_lost_node(status: &ClusterStatus, processes: &[NodeProcess], node:
     status.map.groups_of(node).next().is_none() && (draining || replaced || orphaned)
 }
 
-/// Whether a node can become `Gone`: it has no group, knows the map that says so, and has reported
-/// no dirty data and no pins since (I8). The metadata plane checks this again.
+/// Whether a draining data node can be removed: it has no placement group, has acknowledged the
+/// cluster map that says so, and reports no dirty data and no pins (I8). The metadata plane checks
+/// this again.
 fn is_fully_drained(status: &ClusterStatus, node: NodeId) -> bool {
     let empty = status.map.groups_of(node).next().is_none();
     let report = status.nodes.iter().find(|n| n.node == node);

@@ -14,10 +14,10 @@ use ebb_dataplane_protocol::{Medium, NodeId, NodeState};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use std::collections::BTreeMap;
 
-/// An extra pod is started for a node that has been cut off for this long.
+/// An extra pod is started to replace a data node that has been unreachable for this long.
 const EXTRA_POD_AFTER_SILENCE_MS: u64 = 30_000;
-/// A pod that was scaled away is recreated if its node still has groups, and has been cut off for
-/// this long.
+/// A pod that was removed by scaling down is recreated if its data node still has placement groups,
+/// and has been unreachable for this long.
 const RECREATE_AFTER_MS: u64 = 3_000;
 /// A pod that can't be scheduled for this long gets a new volume, because its old volume may bind
 /// it to a machine that is gone or full.
@@ -45,7 +45,8 @@ pub enum Claim {
     Deleted,
 }
 
-/// The StatefulSet. It must be read before the cluster status that is passed to [`Set::plan`].
+/// A snapshot of the data nodes' StatefulSet. It must be read before the cluster status that is
+/// passed to [`Set::plan`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Set {
     /// The StatefulSet's name.
@@ -61,16 +62,18 @@ pub struct Set {
     pub claims: BTreeMap<u32, Claim>,
 }
 
-/// A step towards the desired cluster. If a step fails, the following steps must be skipped.
+/// One change in Kubernetes or in the metadata plane that the planner asks for. If a step fails,
+/// the following steps must be skipped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Call the metadata plane.
     Admin(AdminCall),
     /// Set `replicas` and `written`, unless the StatefulSet has changed since it was read.
     Scale(u32),
-    /// Delete the claim of this ordinal.
+    /// Delete the PersistentVolumeClaim of the pod with this ordinal.
     DeleteClaim(u32),
-    /// Delete the pod. Its node hands its groups over, and the StatefulSet makes a new pod.
+    /// Delete the pod with this ordinal. Its data node hands its placement groups to other nodes,
+    /// and the StatefulSet creates a new pod.
     DeletePod(u32),
 }
 
@@ -80,7 +83,8 @@ impl Set {
         name.strip_prefix(&self.name)?.strip_prefix('-')?.parse().ok()
     }
 
-    /// Returns the next steps.
+    /// Compares the StatefulSet with the cluster's status, and returns the next steps towards the
+    /// desired number of data nodes.
     pub fn plan(&self, status: &ClusterStatus) -> Vec<Step> {
         if status.shutting_down {
             return Vec::new();
@@ -127,8 +131,8 @@ impl Set {
         steps
     }
 
-    /// The planner's calls to the metadata plane. A node that isn't needed waits as a spare until
-    /// its pod is removed.
+    /// Returns the admin calls that activate, drain and remove data nodes. A new node that isn't
+    /// needed stays `Joining` until its pod is removed.
     fn plan_node_state_changes(&self, status: &ClusterStatus) -> Vec<AdminCall> {
         let mut processes = registered(status, Medium::Device);
         for p in &mut processes {
@@ -140,8 +144,9 @@ impl Set {
             };
             processes.iter().filter(move |p| p.node.is_some_and(is)).map(|p| p.rank)
         };
-        // A spare replaces an active node with a higher ordinal. For that the plan gets one more
-        // node: the spare joins, and in a later turn the other node is the surplus one.
+        // Replace an active node by a joining node with a lower ordinal, because a StatefulSet can
+        // only remove its highest pods. To do so, plan for one more node: the joining node is
+        // activated, and a later iteration drains the other as surplus.
         let is_full = ranks(NodeState::Active).count() == status.desired_nodes as usize;
         let swaps =
             is_full && ranks(NodeState::Active).any(|a| ranks(NodeState::Joining).any(|j| j < a));
@@ -159,8 +164,8 @@ impl Set {
     fn desired_replicas(&self, status: &ClusterStatus, nodes: &[(u32, NodeId)]) -> u32 {
         let silent_ms = |node| cut_off(status, node).map(|c| c.since_ms);
         let newest = |ordinal: u32| nodes.iter().filter(|n| n.0 == ordinal).map(|n| n.1).max();
-        // A leaving node keeps its groups if too few other nodes can hold their copies (R48). It
-        // then needs an extra pod, like a lost node.
+        // A leaving node keeps its placement groups if too few other nodes can hold their copies
+        // (R48). It then needs an extra pod, like a lost node.
         let copies = status.map.groups().map(|(_, g)| g.min_in_sync).max().unwrap_or(0);
         let is = |node, state| status.map.node(node).is_some_and(|n| n.state == state);
         let active = nodes.iter().filter(|n| is(n.1, NodeState::Active)).count();
@@ -174,8 +179,8 @@ impl Set {
             .filter(|ordinal| !is_lost(ordinal))
             .take(desired as usize);
         let is_needed = |&&(ordinal, node): &&(u32, NodeId)| match silent_ms(node) {
-            // The pod has a newer store, which doesn't have this node's groups: keeping the pod
-            // doesn't help.
+            // The pod has since registered as another node, with a new store that lacks this node's
+            // data. So keeping the pod wouldn't bring this node back.
             Some(_) if newest(ordinal) != Some(node) => false,
             Some(ms) => {
                 has_groups(status, node) && (ordinal < self.replicas || ms >= RECREATE_AFTER_MS)
@@ -186,7 +191,7 @@ impl Set {
         serving.chain(needed).max().map_or(0, |last| last + 1).max(desired)
     }
 
-    /// Warnings for the operator.
+    /// Returns a warning for the operator about each pod that doesn't run.
     pub fn warnings(&self) -> Vec<String> {
         let warn = |(ordinal, pod): (&u32, &Pod)| {
             Some(format!("the pod {}-{ordinal} doesn't run: {}", self.name, pod.trouble.as_ref()?))

@@ -19,18 +19,19 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// A process that ran for this long counts as stable: its next restart has the shortest backoff.
 const STABLE_AFTER_UPTIME: Duration = Duration::from_secs(5);
 
-/// The command of a process.
+/// The command line and environment with which a server process is started.
 #[derive(Clone, Debug)]
 pub struct CommandSpec {
-    /// The program.
+    /// The path of the executable.
     pub program: PathBuf,
-    /// Its arguments.
+    /// The command-line arguments.
     pub args: Vec<OsString>,
     /// Environment variables in addition to the inherited ones.
     pub env: Vec<(String, String)>,
 }
 
-/// A process under supervision.
+/// A server process that the controller supervises: it is restarted, with a backoff, whenever it
+/// dies.
 #[derive(Debug)]
 pub struct Process {
     name: String,
@@ -106,11 +107,12 @@ impl Process {
     pub fn restarts(&self) -> u64 {
         self.restarts
     }
-    /// The file that the server writes when it serves.
+    /// Returns the path of the file that the server writes once it is ready for requests.
     pub fn ready_file(&self, layout: &Layout) -> PathBuf {
         layout.run(&format!("{}.ready", self.name))
     }
-    /// The content of the ready file, as JSON.
+    /// Returns the JSON that the server wrote when it became ready. `None`: the server isn't
+    /// running, or not ready yet.
     pub fn ready(&self, layout: &Layout) -> Option<serde_json::Value> {
         self.pid?;
         serde_json::from_str(&std::fs::read_to_string(self.ready_file(layout)).ok()?).ok()

@@ -13,7 +13,8 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The program of this process.
+/// A path to the executable of this process, which stays valid even if an upgrade replaces the
+/// file.
 pub const OWN: &str = "/proc/self/exe";
 
 /// A command that runs `program`. For a path below `/proc`, `argv[0]` is set to that of this
@@ -27,9 +28,10 @@ pub fn command(program: impl AsRef<Path>) -> Command {
     command
 }
 
-/// The program of the cluster's running processes, if it is another file than [`OWN`].
+/// Returns the executable that the cluster's processes run, if it differs from that of this process
+/// ([`OWN`]).
 ///
-/// Processes of other users don't count: root must not run a program that a user has chosen.
+/// Processes of other users are ignored: root must not run a program that a user has chosen.
 pub fn of_cluster(layout: &Layout) -> Option<PathBuf> {
     let files = std::fs::read_dir(layout.dir().join("run")).ok()?.flatten();
     let names = files.filter_map(|file| {

@@ -20,12 +20,13 @@ use std::fs::File;
 use std::future::Future;
 use std::time::Duration;
 
-/// Pause between turns. A dead server is noticed after at most this time.
+/// Pause between two iterations of the controller's loop while the cluster is idle. A dead server
+/// is noticed after at most this time.
 const LOOP_PAUSE: Duration = Duration::from_millis(200);
-/// Pause after a turn with actions, because the next action usually follows soon. The pause doubles
-/// while the status doesn't change.
+/// Pause after an iteration with actions. It is short, because the next action usually follows
+/// soon. It doubles while the cluster's status doesn't change.
 const BUSY_LOOP_PAUSE: Duration = Duration::from_millis(10);
-/// The longest pause while a group moves or a node starts.
+/// Maximum pause between iterations while a placement group moves or a data node starts.
 const WAITING_LOOP_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// Timeout of a call to the metadata plane.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -33,8 +34,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The default maximum of automatic sizing for nodes on other machines. It is low, because these
 /// may cost money.
 const DEFAULT_REMOTE_NODES_MAX: u32 = 8;
-/// At most this many nodes start on this machine at a time, so that a large `ebb scale` can still
-/// be corrected.
+/// Maximum number of data nodes that start on this host at the same time, so that a mistakenly
+/// large `ebb scale` can still be corrected.
 const STARTING_NODES_MAX: usize = 8;
 
 /// `ebb down` creates this file before its shutdown becomes final. It tells the controller to exit
@@ -113,7 +114,8 @@ pub async fn run(
         if published.as_ref() != Some(&endpoints) {
             let text = serde_json::to_vec_pretty(&endpoints).unwrap_or_default();
             if let Err(error) = write_atomically(&layout.endpoints(), &text) {
-                // The controller must outlive a full disk: only it restarts the servers.
+                // Don't exit: the controller must survive a full disk, because nothing else
+                // restarts the servers.
                 tracing::error!(%error, "cannot publish the servers' addresses; trying again");
                 continue;
             }
@@ -158,8 +160,8 @@ pub async fn run(
     Ok(())
 }
 
-/// Whether `ebb down` has asked the controller to end, and its shutdown is final (R102). If that
-/// command was killed and the cluster has resumed, its file is removed.
+/// Whether `ebb down` has asked the controller to exit, and has confirmed the shutdown (R102). If
+/// that command was killed and the cluster has resumed, removes the command's [`DOWN_FILE`].
 async fn is_down(layout: &Layout, meta: &MetaClient) -> bool {
     let file = layout.run(DOWN_FILE);
     if !file.exists() {
@@ -172,23 +174,25 @@ async fn is_down(layout: &Layout, meta: &MetaClient) -> bool {
     status.is_down
 }
 
-/// The actions of a turn, and the state of the cluster before them.
+/// The actions of one iteration of the controller's loop, and the state of the cluster before them.
+/// Comparing two summaries shows whether the cluster makes progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct IterationSummary {
     map: MapVersion,
-    /// The number of moving groups plus the number of starting nodes.
+    /// The number of moving placement groups plus the number of starting data nodes.
     in_progress: usize,
     actions: Vec<Action>,
 }
 
-/// Chooses the pause before the next turn: short while the cluster makes progress.
+/// Chooses the pause before the next iteration of the controller's loop. The pause is short while
+/// the cluster makes progress.
 struct LoopPacer {
     pause: Duration,
     last: IterationSummary,
 }
 
 impl Default for LoopPacer {
-    /// The pause while the servers start.
+    /// Begins with a short pause, because the servers are just starting.
     fn default() -> Self {
         Self { pause: WAITING_LOOP_PAUSE_MAX, last: IterationSummary::default() }
     }
@@ -206,8 +210,9 @@ impl LoopPacer {
     }
 }
 
-/// Reads the status and carries out the plan. `first`: the controller has just started, so it
-/// resumes a cluster that was shutting down.
+/// Runs one iteration of the controller's loop: reads the cluster's status, plans, and carries out
+/// the actions. `first`: the controller has just started, so it resumes a cluster that was shutting
+/// down.
 async fn turn<L: Launch>(
     cluster: &mut LocalCluster<L>,
     exec: &mut Option<Exec>,
@@ -320,7 +325,8 @@ async fn turn<L: Launch>(
     Ok(summary)
 }
 
-/// Carries out the plan for nodes that a program starts and stops.
+/// Runs one iteration of the controller's loop for data nodes on other machines, which the
+/// operator's program (`exec`) starts and stops.
 async fn run_iteration_with_exec(
     exec: &mut Exec,
     addresses: Vec<String>,

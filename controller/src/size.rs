@@ -31,10 +31,10 @@ const SATURATED_UTILIZATION: f64 = 0.93;
 /// time. This detects saturated nodes whose throughput is overestimated. Between 0.2 and 1.5 the
 /// costs differ by a sixth at most.
 const SATURATED_WAIT_RATIO: f64 = 0.5;
-/// If the nodes are saturated, their number is multiplied by this: the controller can't see how
-/// much more their clients want. It is `4 * SCALE_UP_UTILIZATION`, so that a load that quadruples
-/// needs only one round of starts. With a factor of 2 such a step took 96 s instead of 58 s, with
-/// nodes that start in 60 s.
+/// If the nodes are saturated, their number is multiplied by this factor, because the controller
+/// can't see how much more the clients want. It is `4 * SCALE_UP_UTILIZATION`, so that a fourfold
+/// load needs only one round of starts. In simulations with nodes that start in 60 s, a factor of 2
+/// took 96 s instead of 58 s to catch up.
 const SATURATED_GROWTH_FACTOR: f64 = 3.2;
 /// [`Sample::wait`] is ignored until new nodes have served for this long. It is a mean over 3 s,
 /// and arrives a second late, so before that it describes the time without the new nodes. Without
@@ -42,23 +42,24 @@ const SATURATED_GROWTH_FACTOR: f64 = 3.2;
 /// 2.8.
 const QUEUE_TIME_SETTLE_MS: u64 = 5_000;
 /// How long to wait for a starting node, in multiples of the usual start time. The slowest start
-/// takes 1.2 times as long as usual. With 1, the number of nodes is multiplied again before the
-/// last ones arrive.
+/// takes 1.2 times as long as usual. With a value of 1, saturation would add more nodes before the
+/// slowest have arrived.
 const ARRIVAL_TIMEOUT_IN_START_TIMES: u64 = 3;
 
-/// The scale-down window, in multiples of a node's start time: keeping an idle node should cost
-/// about as much as starting it again. With a fixed window of 300 s, sort-video-sort costs 8.2
-/// instead of 2.8 times as much as with the oracle.
+/// For how long fewer nodes must have been enough before the cluster scales down, in multiples of a
+/// node's start time. Keeping an idle node should cost about as much as starting it again. With a
+/// fixed 300 s, a simulated sequence of three jobs cost 8.2 instead of 2.8 times the optimum.
 const SCALE_DOWN_WINDOW_IN_START_TIMES: u64 = 10;
-/// The shortest scale-down window. With 60 s, sort-video-sort costs 4.6 times as much as with the
-/// oracle.
+/// Minimum time for which fewer nodes must have been enough before the cluster scales down. With 60
+/// s, a simulated sequence of three jobs cost 4.6 times the optimum.
 const SCALE_DOWN_WINDOW_MIN_MS: u64 = 20_000;
-/// The longest scale-down window. Simulated with nodes that start in 60 s and with wrong hints: at
-/// 100 s there are too few nodes for 8 % instead of 4 % of the time, and 600 s cost a fifth more.
+/// Maximum time for which fewer nodes must have been enough before the cluster scales down. In
+/// simulations with 60 s starts and wrong job hints, 100 s left too few nodes for 8 % instead of 4
+/// % of the time, and 600 s cost a fifth more.
 const SCALE_DOWN_WINDOW_MAX_MS: u64 = 300_000;
-/// The scale-down window of the last node. It is long, because the whole cache is lost with that
-/// node. With 20 s, many small jobs on nodes that start in 60 s have too few nodes for 17 % instead
-/// of 3 % of the time.
+/// For how long the last data node must have been unneeded before it is stopped. The time is long,
+/// because the whole cache is lost with that node. With 20 s, many small jobs on nodes that start
+/// in 60 s had too few nodes for 17 % instead of 3 % of the simulated time.
 const LAST_NODE_WINDOW_MS: u64 = 300_000;
 /// Prevents flapping between one node and two. If the second node was removed, and was needed again
 /// within this time, it stays until it has been unneeded for this long. Otherwise a light load in
@@ -68,25 +69,29 @@ const LAST_NODE_WINDOW_MS: u64 = 300_000;
 /// would cost 2.6 instead of 2.2 times as much as with the oracle.
 const BURST_WINDOW_MS: u64 = 300_000;
 
-/// A job's hints count for this many start times after the job began. By then the nodes have
-/// arrived, and the job's real load shows.
+/// For how long after a job began its announced throughput and capacity count, in multiples of a
+/// node's start time. By then the new nodes have arrived, and the job's real load shows.
 const HINT_LIFETIME_IN_START_TIMES: f64 = 1.5;
-/// Hints count only if a node's start takes longer than this. With starts of 2 s they gain nothing,
-/// and wrong hints are expensive.
+/// The throughput and capacity that jobs announce are used only if a node takes longer than this to
+/// start. With starts of 2 s these hints gain nothing, and wrong hints are expensive.
 const START_MS_MIN_FOR_HINTS: u64 = 10_000;
 
-/// Add a node for the cache if the extra hits (*ghost hits*) would be above this share of a node's
-/// throughput. With this and [`LOST_HIT_SHARE_MAX`], 88 % instead of 61 % of repeated reads of a growing
-/// working set are hits, for 2.2 times the nodes.
+/// A node is added for the cache if the reads that it would turn from misses into hits (*ghost
+/// hits*) exceed this share of a node's throughput. In simulations of a growing working set, this
+/// and [`LOST_HIT_SHARE_MAX`] raised the hits among repeated reads from 61 % to 88 %, for 2.2 times
+/// the nodes.
 const EXTRA_HIT_SHARE_MIN: f64 = 0.10;
-/// The ghost hits must stay above their threshold for this long, so that a short job doesn't start
-/// nodes for its files. Between 10 s and 300 s the results hardly differ.
+/// A node is added for the cache only after it would have gained enough hits for this long, so that
+/// a short job doesn't start nodes for its files. Between 10 s and 300 s the simulated results
+/// hardly differ.
 const EXTRA_HIT_WINDOW_MS: u64 = 60_000;
-/// A node is added for the cache only if the cache is fuller than this. An emptier cache is still
-/// warming up. Without this limit, a growing working set gets 17 times as many nodes.
+/// A node is added for the cache only if more than this share of the nodes' space is used. An
+/// emptier cache is still warming up. Without this limit, a simulated growing working set got 17
+/// times as many nodes.
 const CACHE_FULL_SHARE: f64 = 0.90;
 /// Scaling down may lose at most this many cache hits, as a share of a node's throughput. It is
-/// half of [`EXTRA_HIT_SHARE_MIN`], so that a node that was added for the cache isn't removed at once.
+/// half of [`EXTRA_HIT_SHARE_MIN`], so that a node that was added for the cache isn't removed at
+/// once.
 const LOST_HIT_SHARE_MAX: f64 = 0.05;
 /// Scale down only if S3 can take the dirty data of the leaving nodes within this many seconds.
 /// Until then these nodes cost as much as before, and their groups are moving.
@@ -98,10 +103,10 @@ const SAMPLE_GAP_MAX_MS: u64 = 5_000;
 const NODE_START_MIN_MS: u64 = 1_000;
 /// Upper bound of a node's start time. It bounds the length of the [`History`].
 const NODE_START_MAX_MS: u64 = 600_000;
-/// A [`History`] keeps samples for this long: `ARRIVAL_TIMEOUT_IN_START_TIMES` times the longest start time, which
-/// is longer than any scale-down window.
+/// Maximum age of the load samples in a [`History`]. It is [`ARRIVAL_TIMEOUT_IN_START_TIMES`] times
+/// the longest start time of a node, and so longer than any scale-down window.
 const SAMPLE_AGE_MAX_MS: u64 = 1_800_000;
-/// A [`History`] drops expired samples when it has this many of them.
+/// Number of expired load samples at which a [`History`] drops them, all at once.
 const EXPIRED_SAMPLES_MAX: usize = 100;
 
 /// The load to report when no node serves and a client needs one (`wake_wanted`). Any load above
@@ -120,29 +125,30 @@ pub struct Sample {
     /// time; 0 without requests. Waiting for S3, or for a moving group, doesn't count, because more
     /// nodes wouldn't shorten it.
     pub wait: f64,
-    /// Data that can't be evicted: dirty data, pinned data, and the ephemeral data of jobs. At
+    /// Bytes that can't be evicted: dirty data, pinned data, and the ephemeral data of jobs. At
     /// least `pressure_permille` of the capacity.
     pub unevictable_bytes: u64,
-    /// Data that S3 doesn't have yet.
+    /// Bytes of dirty data, which S3 doesn't have yet.
     pub dirty_bytes: u64,
-    /// Data in the cache.
+    /// Bytes of clean data in the nodes' caches.
     pub clean_bytes: u64,
-    /// Reads answered from the cache.
+    /// Throughput of the reads that were answered from the cache.
     pub hit_bytes_per_s: u64,
-    /// Reads from S3 that the cache would have answered with one more node.
+    /// Throughput of the reads that went to S3, but would have been cache hits with one more node.
     pub ghost_bytes_per_s: u64,
     /// The rate at which S3 takes dirty data; while nothing is flushed, that of the last flush. 0:
     /// S3 is unreachable.
     pub s3_bytes_per_s: u64,
     /// The desired number of nodes at that time.
     pub desired: u32,
-    /// Nodes that serve.
+    /// Number of active data nodes.
     pub active: u32,
-    /// Nodes that drain.
+    /// Number of data nodes that are draining or leaving.
     pub leaving: u32,
 }
 
-/// A running job. Hints that it didn't give are 0.
+/// A running job, with the load that it has announced (its *hints*) and its real load. A hint that
+/// it didn't give is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Job {
     /// Time since the job began.
@@ -160,20 +166,20 @@ pub struct Job {
 /// The capacity of a node, and the operator's limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
-    /// Space of one node. 0: unknown.
+    /// Bytes of data that one node can hold. 0: unknown.
     pub node_bytes: u64,
     /// Throughput of one node. 0: unknown.
     pub node_bytes_per_s: u64,
     /// Time from requesting a node until it serves, as last measured.
     pub start_ms: u64,
-    /// Copies of dirty data. The cluster has at least this many nodes, or none at all. 0 counts as
-    /// 1.
+    /// Number of copies of dirty data. The cluster has at least this many nodes, or none at all. 0
+    /// counts as 1.
     pub copies: u32,
     /// The minimum number of nodes. A lower `max` overrides it.
     pub min: u32,
     /// The maximum number of nodes. If dirty data needs more, writers wait for S3.
     pub max: u32,
-    /// Where `max` comes from.
+    /// The setting or resource that determines `max`.
     pub limit: Limit,
 }
 
@@ -279,7 +285,8 @@ pub fn recommend(samples: &[Sample], jobs: &[Job], policy: &Policy, now_ms: u64)
     desired
 }
 
-/// The throughput or space that new jobs have announced but don't use yet, in nodes.
+/// Returns the throughput or space that new jobs have announced but don't use yet, expressed as a
+/// number of nodes.
 fn hinted_nodes(jobs: &[Job], policy: &Policy, start_ms: u64) -> f64 {
     if start_ms <= START_MS_MIN_FOR_HINTS {
         return 0.0;
@@ -304,7 +311,7 @@ fn finite(value: f64) -> f64 {
     if value.is_finite() { value } else { 0.0 }
 }
 
-/// The inputs of one decision.
+/// The inputs of one decision about the number of data nodes.
 struct SizingInputs<'a> {
     samples: &'a [Sample],
     /// The last sample.
@@ -314,11 +321,12 @@ struct SizingInputs<'a> {
     start_ms: u64,
     /// The currently desired number of nodes, but at most `Policy::max`.
     current: u32,
-    /// See [`Policy::copies`]; 1 or more.
+    /// Number of copies of dirty data, at least 1. See [`Policy::copies`].
     copies: u32,
     /// The lower bound of the recommendation: from the minimum, jobs and dirty data.
     lower_bound: Recommendation,
-    /// See [`hinted_nodes`].
+    /// The number of nodes for the load that new jobs have announced but not reached yet. See
+    /// [`hinted_nodes`].
     hinted_nodes: f64,
 }
 
@@ -438,7 +446,8 @@ impl SizingInputs<'_> {
     /// Recommends fewer nodes, if they would have been enough during the whole scale-down window.
     fn scale_down(&self, node_bytes: f64, node_bytes_per_s: f64) -> Recommendation {
         let (s, current) = (self.latest, self.current);
-        // The last nodes (one per copy) leave together, after a longer window.
+        // The last nodes (as many as there are copies of dirty data) can only leave together, and
+        // must have been unneeded for longer.
         let are_last = current <= self.copies;
         let window_ms = match are_last {
             true => LAST_NODE_WINDOW_MS,
@@ -448,7 +457,8 @@ impl SizingInputs<'_> {
         let Some(past) = self.last(window_ms) else {
             return self.keep_current_count(Reason::Watching { window_ms });
         };
-        // Use the peaks of the window: a reader that pauses for a moment still needs its cache.
+        // Use the peak values of the scale-down window: a reader that pauses for a moment still
+        // needs its cache.
         let (mut speed, mut wait, mut hits, mut ghost) = (0.0_f64, 0.0_f64, 0, 0);
         for s in past {
             if !s.speed.is_finite() || !s.wait.is_finite() {
@@ -473,8 +483,8 @@ impl SizingInputs<'_> {
         if enough >= current {
             return self.keep_current_count(Reason::Bursts { nodes: current });
         }
-        // The hits that `m` nodes would lose: those of data that no longer fits, and the ghost
-        // hits.
+        // Estimates the cache hits (bytes/s) that `m` nodes would miss: hits on data that would no
+        // longer fit, plus the reads that already miss for lack of one more node.
         let lost = |m: u32| {
             let space = f64::from(m) * node_bytes - s.unevictable_bytes as f64;
             hits as f64 * (1.0 - space / s.clean_bytes.max(1) as f64).max(0.0) + ghost as f64
@@ -499,21 +509,21 @@ impl SizingInputs<'_> {
 /// The reason for a recommendation. `Display` formats it as a sentence.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Reason {
-    /// No sample yet.
+    /// No load sample has been taken yet.
     NoSamples,
-    /// The last sample is too old.
+    /// The last load sample is too old to decide on.
     Stale { age_ms: u64 },
     /// A measurement that scaling down needs is missing or invalid.
     Unknown,
-    /// [`Policy::min`].
+    /// The configured minimum ([`Policy::min`]) requires this many nodes.
     Minimum { nodes: u32 },
-    /// [`Policy::max`].
+    /// More nodes would be better, but the maximum ([`Policy::max`]) forbids them.
     Limit { wanted: u32, max: u32, limit: Limit },
-    /// A job has one node at least, or one for each copy.
+    /// A running job requires at least one node, or one for each copy of dirty data.
     Job,
     /// Each copy of dirty data is on a node of its own.
     Copies { copies: u32 },
-    /// Unevictable data needs the space.
+    /// Dirty or otherwise unevictable data needs the space of this many nodes.
     Data { bytes: u64, nodes: u32 },
     /// A client needs a node, and there is none.
     Wake,
@@ -525,25 +535,26 @@ pub enum Reason {
     Busy { active: u32, speed: f64, nodes: u32 },
     /// All nodes are saturated, judged by the queueing time of requests.
     Waits { active: u32, nodes: u32 },
-    /// The cache is too small.
+    /// The cache is too small: one more node would turn this many bytes/s of S3 reads into hits.
     Cache { bytes_per_s: u64 },
-    /// Nodes are starting.
+    /// The number stays unchanged until this many starting nodes have arrived.
     Starting { nodes: u32 },
-    /// Nodes drain.
+    /// The number stays unchanged until this many draining nodes have left.
     Leaving { nodes: u32 },
-    /// The history is shorter than the scale-down window.
+    /// No node leaves yet, because the load has been observed for less than the scale-down window.
     Watching { window_ms: u64 },
     /// Requests queued for too long during the scale-down window.
     Waited { window_ms: u64 },
-    /// The load comes in bursts that need this node.
+    /// No node leaves, because the load comes in bursts that need this many nodes.
     Bursts { nodes: u32 },
-    /// Fewer nodes would lose hits.
+    /// No node leaves, because the cache of only `nodes` nodes would miss this many bytes/s more.
     Hits { bytes_per_s: u64, nodes: u32 },
     /// S3 is too slow for the dirty data of leaving nodes, or unreachable.
     Flush { dirty_bytes: u64 },
     /// The load needs as many nodes as there are.
     RightSize { nodes: u32 },
-    /// Fewer nodes are enough.
+    /// The cluster scales down, because this many nodes would have been enough during the last
+    /// `window_ms`.
     Fits { window_ms: u64, nodes: u32 },
 }
 
@@ -622,7 +633,7 @@ impl fmt::Display for Reason {
     }
 }
 
-/// A number of nodes in a sentence.
+/// Formats a number of nodes for a message, as in "1 node" or "3 nodes".
 struct Nodes(u32);
 
 impl fmt::Display for Nodes {
@@ -631,7 +642,7 @@ impl fmt::Display for Nodes {
     }
 }
 
-/// A number of bytes in a sentence.
+/// Formats a number of bytes for a message, as in "1.5 GB".
 struct Bytes(u64);
 
 impl fmt::Display for Bytes {
@@ -644,7 +655,8 @@ impl fmt::Display for Bytes {
     }
 }
 
-/// The samples that [`recommend`] needs: one a second, up to `SAMPLE_AGE_MAX_MS` old.
+/// The recent load samples that [`recommend`] decides on: one a second, up to `SAMPLE_AGE_MAX_MS`
+/// old.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     samples: Vec<Sample>,

@@ -8,9 +8,9 @@ use ebb_metaplane_protocol::admin::NodeStatus;
 use ebb_metaplane_protocol::{ClusterStatus, JobTotals};
 use std::collections::{HashMap, VecDeque};
 
-/// Time between two samples.
+/// Interval between two samples of the cluster's load.
 const SAMPLE_INTERVAL_MS: u64 = 1_000;
-/// Load is a mean over this time.
+/// The load in a sample is the average over this many milliseconds.
 const LOAD_AVERAGE_WINDOW_MS: u64 = 3_000;
 /// The assumed throughput of a node, until a busy node has shown a higher one.
 const ASSUMED_NODE_BYTES_PER_S: u64 = 500 << 20;
@@ -26,13 +26,16 @@ const ASSUMED_NODE_START_MS: u64 = 2_000;
 /// A node's counters may have been read up to this long before or after its heartbeat's time.
 const REPORT_SKEW_MS: u64 = 500;
 
-/// The hints of at most this many jobs are remembered: those of the newest jobs.
+/// Maximum number of jobs whose announced throughput and capacity are remembered. The oldest are
+/// dropped first.
 const HINTED_JOBS_MAX: usize = 64;
 
-/// After this many samples with the same nodes, every node's report reflects its current groups.
+/// Number of consecutive samples with the same active nodes, after which every node's stats are
+/// trusted to reflect its current placement groups.
 const SAMPLES_UNTIL_SETTLED: usize = 5;
 
-/// One reading of the counters.
+/// The cumulative counters of all data nodes at one time. Rates are computed from the difference of
+/// two readings.
 #[derive(Clone, Debug)]
 struct CounterReading {
     at_ms: u64,
@@ -41,10 +44,11 @@ struct CounterReading {
     flushed_bytes: u64,
 }
 
-/// What the provisioner knows about the nodes that it can start.
+/// The size, start time and maximum number of the data nodes that the controller can start, as
+/// input to automatic sizing.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeSupply {
-    /// Device space of a node.
+    /// Size of a data node's store, in bytes.
     pub node_bytes: u64,
     /// The maximum number of nodes if the operator has set none.
     pub default_max: (u32, Limit),
@@ -62,7 +66,8 @@ pub struct NodeSupply {
 #[derive(Debug)]
 pub struct Sizer {
     history: History,
-    /// The readings of the last [`LOAD_AVERAGE_WINDOW_MS`], and the one before them.
+    /// The readings of the nodes' counters from the last [`LOAD_AVERAGE_WINDOW_MS`], plus the
+    /// newest reading before that.
     readings: VecDeque<CounterReading>,
     node_bytes_per_s: u64,
     /// The current throughput of clients' reads and writes.
@@ -173,21 +178,23 @@ impl Sizer {
             let Some((then_ms, then)) = then else { continue };
             let delta = |f: fn(&CoreStats) -> u64| f(now).saturating_sub(f(then));
             if delta(|c| c.reads + c.writes) == 0 {
-                // A core's background work doesn't count as load.
+                // The core has served no client request. Skip it, because background work doesn't
+                // count as load.
                 continue;
             }
             let (busy_ms, ms) = (delta(|c| c.busy_ms), beat_ms(node).saturating_sub(*then_ms));
             if busy_ms > ms + REPORT_SKEW_MS {
-                // The core was busy for longer than the interval: this machine was suspended, and
-                // its clock stood still.
+                // Skip a core that reports more busy time than has elapsed: the controller's host
+                // was suspended, and its clock stood still.
                 continue;
             }
             let (busy_ms, part) = (busy_ms as f64, 1.0 / node.cores.len() as f64);
             let device_ms = if own_machines { delta(|c| c.device_ms) as f64 } else { 0.0 };
             speed += part * (busy_ms.max(device_ms) / ms.max(1) as f64).min(1.0);
             busy += part * busy_ms;
-            // On a busy machine a few requests can queue much longer than they are served, although
-            // the core is nearly idle. So the service time has a lower bound.
+            // On a busy host a few requests can queue much longer than they are served, although
+            // the core is nearly idle. A lower bound on the service time keeps that from looking
+            // like saturation.
             let serving_ms = MEASURABLE_UTILIZATION * ms.max(1) as f64;
             if own_machines || busy_ms >= serving_ms {
                 // Cap each core at 1, so that one saturated core doesn't dominate the mean.
@@ -215,9 +222,10 @@ impl Sizer {
 
         let sum = |of: fn(&CoreStats) -> u64| cores().map(|(_, core)| of(core)).sum();
         let dirty: u64 = sum(|c| c.dirty_bytes);
-        // Files aren't spread evenly, and a write to a full node waits, or fails without S3. So all
-        // cores count as being as full as the fullest. The exception is while groups move: a full
-        // core would then add more and more nodes, until it reports that it has handed groups over.
+        // Files aren't spread evenly, and a write to a full node waits, or fails without S3. So
+        // count all cores as being as full as the fullest one. Don't do that while placement groups
+        // move: a full core would then add more and more nodes, until it reports that its groups
+        // have moved away.
         let past_samples = self.history.samples();
         let is_same = |s: &Sample| s.active == active && s.leaving == 0;
         let is_settled = past_samples.len() >= SAMPLES_UNTIL_SETTLED
@@ -226,7 +234,8 @@ impl Sizer {
             && status.misplaced() == 0;
         let pressure_bytes = if is_settled {
             let fullest = cores().map(|(_, core)| core.pressure_permille).max().unwrap_or(0);
-            // A waiting job's further demand is unknown: count the space of one node.
+            // If the fullest core makes jobs wait for space, their further demand is unknown.
+            // Assume that they need the space of one more node.
             let jobs_wait = status.jobs.jobs > 0 && fullest >= JOBS_PERMILLE_MAX;
             let unseen = node_bytes(status).filter(|_| jobs_wait).unwrap_or(0);
             sum(|c| c.capacity_bytes) / 1000 * u64::from(fullest) + unseen
@@ -253,23 +262,23 @@ impl Sizer {
     }
 }
 
-/// The mean space for data (a device without its journal and index) of the nodes that have
-/// reported.
+/// Returns the mean data capacity in bytes (the device without journal and index) of the data nodes
+/// that have reported their stats.
 fn node_bytes(status: &ClusterStatus) -> Option<u64> {
     let each = status.nodes.iter().map(|n| n.cores.iter().map(|c| c.capacity_bytes).sum::<u64>());
     let each: Vec<u64> = each.filter(|bytes| *bytes > 0).collect();
     each.iter().sum::<u64>().checked_div(each.len() as u64)
 }
 
-/// Nodes that dirty data needs: one for each copy. A directory may ask for more copies than the
-/// cluster, and writes need `min_in_sync` of them.
+/// Returns the minimum number of nodes that can hold dirty data: one for each copy. A directory may
+/// ask for more copies than the cluster's default, and writes need `min_in_sync` copies.
 fn nodes_needed_for_copies(status: &ClusterStatus) -> u32 {
     let of_groups = status.map.groups().map(|(pg, _)| status.map.replicas(pg, status.replicas));
     of_groups.chain([status.replicas, status.min_in_sync]).max().unwrap_or(1).into()
 }
 
-/// The hints of jobs. The status has only sums over all jobs, so a rise of a sum is taken as a new
-/// job.
+/// Reconstructs the throughput and capacity that single jobs have announced. The cluster's status
+/// has only sums over all jobs, so each rise of a sum is taken as a new job.
 #[derive(Debug, Default)]
 struct JobHintTracker {
     known: Option<JobTotals>,
@@ -298,7 +307,8 @@ impl JobHintTracker {
         }
         let sum = |of: fn(&Job) -> u64| self.new.iter().map(|(job, _)| of(job)).sum::<u64>();
         let (speeds, spaces) = (sum(|j| j.hint_bytes_per_s), sum(|j| j.hint_bytes));
-        // A job has ended, but the sums don't show which one.
+        // If the tracked hints exceed the current sums, a job has ended. The sums don't show which
+        // one, so drop the oldest.
         let has_ended = speeds > now.peak_bytes_per_s || spaces > now.capacity_bytes;
         if has_ended || self.new.len() > HINTED_JOBS_MAX {
             self.new.pop_front();

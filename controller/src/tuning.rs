@@ -8,10 +8,12 @@ use std::path::{Path, PathBuf};
 
 /// The minimum store size of each core of a memory node.
 const MEMORY_CORE_BYTES_MIN: u64 = 64 << 20;
-/// The memory that a data node uses beyond its configured parts: mostly request bodies of uploads.
+/// The memory that a data node needs besides its configured buffers, indexes and cache: mostly for
+/// the request bodies of uploads.
 const NODE_MEMORY_OVERHEAD_BYTES: u64 = 64 << 20;
 
-/// The settings. A key that the file leaves out has its default.
+/// The settings that `ebb up --config` reads from a TOML file. A key that the file leaves out has
+/// its default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Tuning {
@@ -38,18 +40,20 @@ pub struct Tuning {
     pub exec: PathBuf,
     /// Number of metadata shards. It can only change between `ebb down` and `ebb up`.
     pub meta_shards: u8,
-    /// Voters of each metadata shard; 0: all metadata servers. Changes like `meta_shards`.
+    /// Number of voters of each metadata shard; 0: all metadata servers. It can only change between
+    /// `ebb down` and `ebb up`.
     pub meta_voters: u8,
-    /// The size and time in S3's listing are enough: `stat` and reads send no HEAD.
+    /// If true, `stat` and reads use the size and time from S3's listing, and send no HEAD request.
     pub listing_is_enough: bool,
-    /// Metadata in use is compared with the bucket when it is this many milliseconds old.
+    /// Metadata that clients use is compared with the bucket after this many milliseconds, to
+    /// notice changes by other programs.
     pub outside_ms: u64,
     /// Interval between two usage scans of the data nodes, for the bill.
     pub usage_scan_ms: u64,
     /// Address of the S3 gateway, with or without a port. Empty: no gateway.
     pub gateway: String,
-    /// Address for metrics and health checks. If it has a port, that is the controller's. Empty:
-    /// none.
+    /// Address on which metrics and health checks are served. A port in it applies only to the
+    /// controller. Empty: they aren't served.
     pub metrics: String,
     /// Address of the web page, with or without a port. Empty: no page. The gateway serves it.
     pub page: String,
@@ -83,14 +87,14 @@ impl Default for Tuning {
     }
 }
 
-/// The address in a setting; with `port` if the setting names none.
+/// Parses a setting of the form `IP` or `IP:PORT`. Uses `port` if the setting has none.
 pub(crate) fn address_of(setting: &str, port: u16) -> Option<SocketAddr> {
     let bare = || Some(SocketAddr::new(setting.parse().ok()?, port));
     setting.parse().ok().or_else(bare)
 }
 
 impl Tuning {
-    /// Reads a file. Refuses values that can't work.
+    /// Reads the settings from a TOML file, and refuses values that can't work.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let text = std::fs::read_to_string(path).map_err(Error::file("read", path))?;
         let bad = |reason: String| Error::Tuning { path: path.to_owned(), reason };
@@ -100,12 +104,13 @@ impl Tuning {
         Ok(tuning)
     }
 
-    /// Cores of the memory node: as many as other nodes have, if it is large enough.
+    /// Returns the number of cores of the memory node: as many as other data nodes have, but at
+    /// most one per 64 MiB of its store.
     pub fn memory_cores(&self) -> u16 {
         (self.memory_bytes / MEMORY_CORE_BYTES_MIN).clamp(1, self.cores_per_node.into()) as u16
     }
 
-    /// The most memory that a data node may use.
+    /// Returns the maximum memory that one data node may use, in bytes.
     pub fn node_memory_bytes(&self) -> u64 {
         let buffers = u64::from(self.cores_per_node) * self.arena_bytes;
         buffers + self.index_bytes + self.dram_bytes + NODE_MEMORY_OVERHEAD_BYTES

@@ -7,19 +7,19 @@ use crate::error::ControllerError as Error;
 use crate::layout::{Layout, write_atomically};
 use serde::{Deserialize, Serialize};
 
-/// A voter's process.
+/// The settings of one metadata server process (a Raft voter) on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Voter {
-    /// The voter's number in the group.
+    /// The voter's id in the Raft group.
     pub id: u64,
     /// The voter's port. It is chosen before the start, because the other voters must know it.
     pub port: u16,
-    /// The voter joins an existing group. Without this flag it bootstraps a new group.
+    /// The voter joins an existing Raft group. Without this flag it bootstraps a new one.
     #[serde(default)]
     pub join: bool,
 }
 
-/// All voters of this machine.
+/// The metadata servers (Raft voters) that run on this host, as stored in `voters.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Voters {
     /// The next voter's number. No number is reused, because a voter that lost its directory has
@@ -35,14 +35,14 @@ pub fn process_name(id: u64) -> String {
 }
 
 impl Voters {
-    /// The initial voters of a new group, one for each port.
+    /// Creates the list of initial voters of a new Raft group, one for each port.
     pub fn found(ports: &[u16]) -> Self {
         let voters: Vec<Voter> =
             (1..).zip(ports).map(|(id, port)| Voter { id, port: *port, join: false }).collect();
         Self { next: voters.len() as u64 + 1, voters }
     }
 
-    /// Reads the file; `None`: there is no file.
+    /// Reads `voters.json`. Returns `None` if the file doesn't exist.
     pub fn load(layout: &Layout) -> Result<Option<Self>, Error> {
         let path = layout.voters();
         match std::fs::read(&path) {
@@ -54,13 +54,14 @@ impl Voters {
         }
     }
 
-    /// Replaces the file.
+    /// Writes `voters.json` atomically.
     pub fn save(&self, layout: &Layout) -> Result<(), Error> {
         let json = serde_json::to_vec_pretty(self).unwrap_or_default();
         write_atomically(&layout.voters(), &json)
     }
 
-    /// Adds a voter and returns it. `used` is the highest number that the group knows.
+    /// Adds a voter with a new id, and returns it. `used` is the highest voter id that the Raft
+    /// group knows.
     pub fn add(&mut self, port: u16, used: u64) -> Voter {
         let id = self.next.max(used + 1);
         self.next = id + 1;
@@ -72,14 +73,14 @@ impl Voters {
     /// Records that the Raft groups exist: a server that starts from now on joins them, and doesn't
     /// bootstrap new ones.
     pub fn mark_bootstrapped(&mut self) {
-        // A single voter has no group to join: it continues with its own directory.
+        // A single voter has no Raft group to join: it restarts from its own directory.
         if self.voters.len() > 1 {
             self.voters.iter_mut().for_each(|v| v.join = true);
         }
     }
 
     /// Records that the voters' directories are empty again, so that the next start bootstraps a
-    /// group.
+    /// new Raft group.
     pub fn reset_to_bootstrap(&mut self) {
         for voter in &mut self.voters {
             voter.join = false;

@@ -14,17 +14,20 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Annotation of the StatefulSet: the number of replicas that a controller has set last.
+/// Name of the StatefulSet's annotation that holds the number of replicas that a controller has
+/// last set.
 const REPLICAS_ANNOTATION: &str = "ebbtide.dev/replicas";
-/// Annotation: the chart's `nodes` setting that a controller has applied last.
+/// Name of the StatefulSet's annotation that holds the Helm chart's `nodes` setting, as last
+/// applied by a controller.
 pub(crate) const NODES_ANNOTATION: &str = "ebbtide.dev/nodes";
-/// Annotation: Helm's uninstall hook has begun.
+/// Name of the StatefulSet's annotation that shows that Helm's uninstall hook has begun.
 pub(crate) const UNINSTALLING_ANNOTATION: &str = "ebbtide.dev/uninstalling";
 /// The name of the chart's `volumeClaimTemplate`.
 const CLAIM_TEMPLATE_NAME: &str = "state";
-/// A claim that is at most this many seconds older than its pod was created for that pod.
+/// A PersistentVolumeClaim that is at most this many seconds older than its pod counts as created
+/// for that pod.
 const CLAIM_AGE_SLACK_S: i64 = 3;
-/// Time limit of a request.
+/// Timeout of one request to the Kubernetes API server.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Another controller takes the Lease over when it has not been renewed for this long.
 const LEASE_DURATION: Duration = Duration::from_secs(10);
@@ -35,11 +38,12 @@ pub(crate) struct Api {
     name: String,
     /// This pod's name.
     pod_name: String,
-    /// The Lease's resource version, and when this process first saw that version.
+    /// The last seen resource version of the leader-election Lease, and when this process first saw
+    /// that version.
     lease: Option<(Option<String>, Instant)>,
 }
 
-/// A snapshot of the StatefulSet, with its pods and claims by ordinal.
+/// A snapshot of the data nodes' StatefulSet, with its pods and PersistentVolumeClaims by ordinal.
 pub(crate) struct Snapshot {
     pub(crate) set: Set,
     metadata: ObjectMeta,
@@ -184,7 +188,7 @@ impl Api {
         with_timeout(claims.delete_collection(&DeleteParams::default(), &selected)).await.map(drop)
     }
 
-    /// Adds a line to `kubectl describe statefulset`.
+    /// Creates a Kubernetes event for the StatefulSet, which `kubectl describe statefulset` shows.
     pub(crate) async fn create_event(
         &self,
         snapshot: &Snapshot,

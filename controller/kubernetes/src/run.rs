@@ -17,15 +17,17 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Pause between two turns of the loop.
+/// Pause between two iterations of the controller's loop.
 const LOOP_PAUSE: Duration = Duration::from_millis(200);
-/// Pause after a turn that had steps to carry out.
+/// Shorter pause after an iteration that had steps to carry out, because more steps often follow.
 const BUSY_LOOP_PAUSE: Duration = Duration::from_millis(50);
 /// Interval between two polls of the API server. A step that needs a fresh snapshot polls earlier.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// A warning that persists gets another event after this time. Kubernetes keeps events for an hour.
+/// Interval after which a persisting warning is reported in another Kubernetes event. Kubernetes
+/// keeps events for an hour.
 const WARNING_REPEAT_INTERVAL: Duration = Duration::from_secs(1_800);
-/// At most this many warnings get events within [`WARNING_REPEAT_INTERVAL`].
+/// Maximum number of different warnings that are reported as Kubernetes events within
+/// [`WARNING_REPEAT_INTERVAL`].
 const WARNING_EVENTS_MAX: usize = 64;
 
 /// The chart's values. They are applied only when they change, so a number from `ebb scale` stays
@@ -55,13 +57,14 @@ struct Controller {
     /// The last snapshot of the StatefulSet. `None` unless this controller holds the Lease.
     snapshot: Option<Snapshot>,
     next_poll_at: Instant,
-    /// The last poll has failed. Steps that need a fresh snapshot then wait for the next regular
-    /// poll.
+    /// The last poll of the Kubernetes API server has failed. Steps that need a fresh snapshot of
+    /// the StatefulSet then wait for the next regular poll.
     is_api_unreachable: bool,
     holds_lease: bool,
     /// This controller has read the cluster's status once, and resumed the cluster if it was down.
     has_resumed: bool,
-    /// When each warning last got an event. The key is the warning's text without its numbers.
+    /// When each warning was last reported as a Kubernetes event. The key is the warning's text
+    /// without its numbers.
     last_warned_at: HashMap<String, Instant>,
 }
 
@@ -109,7 +112,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Runs one turn of the loop. Returns the pause before the next turn.
+    /// Runs one iteration of the controller's loop. Returns the pause before the next iteration.
     async fn run_iteration(&mut self) -> Result<Duration> {
         let mut is_fresh = false;
         if Instant::now() >= self.next_poll_at {
@@ -161,7 +164,8 @@ impl Controller {
         }
         let copies = u32::from(status.replicas);
         let calls = match nodes {
-            // A cluster wakes to its last number of nodes above zero, so set such a number first.
+            // A cluster at zero nodes wakes up with its last nonzero number of nodes, so set a
+            // nonzero number first.
             Some(0) => {
                 vec![AdminCall::SetDesired { nodes: copies }, AdminCall::SetDesired { nodes: 0 }]
             }
@@ -206,9 +210,9 @@ impl Controller {
         Ok(resize(&self.meta, status, desired).await?)
     }
 
-    /// Plans the next steps and carries them out. `is_fresh`: the snapshot is from this turn.
-    /// Without a fresh snapshot only the nodes' states are changed. Returns the pause before the
-    /// next turn.
+    /// Plans the next changes to data nodes and pods, and carries them out. `is_fresh`: the
+    /// StatefulSet was read in this iteration; otherwise only node states are changed. Returns the
+    /// pause before the next iteration.
     async fn plan_and_execute(
         &mut self,
         status: &ClusterStatus,
@@ -232,8 +236,9 @@ impl Controller {
             match step {
                 Step::Admin(call @ AdminCall::SetDesired { .. }) => {
                     match admin(&self.meta, call).await {
-                        // The next step still runs. A later turn scales the StatefulSet back to the
-                        // number that the cluster wants.
+                        // The cluster has refused the number from `kubectl scale`. Report that and
+                        // go on: a later iteration scales the StatefulSet back to the cluster's
+                        // number.
                         Err(ControllerError::Refused(FsError::Invalid(why))) => {
                             self.api
                                 .create_event(snapshot, true, &format!("cannot scale: {why}"))

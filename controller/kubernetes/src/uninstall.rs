@@ -26,7 +26,8 @@ pub(crate) struct Settings {
 }
 
 pub(crate) async fn uninstall(api: &Api, meta: &MetaClient, settings: &Settings) -> Result<()> {
-    // With this annotation no controller resumes the cluster, whose volumes may be deleted soon.
+    // This annotation keeps controllers from resuming the cluster after the shutdown, when its
+    // persistent volumes are about to be deleted.
     api.annotate(UNINSTALLING_ANNOTATION, Some("true")).await?;
     let deadline = Duration::from_secs(settings.deadline);
     let late = "the flush takes longer than uninstall.deadlineSeconds: run `helm uninstall` again";
@@ -64,16 +65,17 @@ async fn shut_down(meta: &MetaClient, timeout_s: u64) -> Result<()> {
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    // No pod has a volume mounted any more. But a pod's job is still there if the cluster was
-    // unreachable when the pod ended.
+    // No pod has a volume mounted any more. End the jobs that pods have left behind because the
+    // cluster was unreachable when they terminated.
     let jobs = ebb_command()?.args(["--json", "job", "list"]).output().await?.stdout;
     for job in serde_json::from_slice::<Vec<serde_json::Value>>(&jobs)? {
         if let Some(name) = job["name"].as_str().filter(|name| name.starts_with(POD_LABEL)) {
-            // If this fails, `ebb down` names the job.
+            // Ignore the exit status: if the job is still there, `ebb down` fails and names it.
             ebb_command()?.args(["job", "end", name]).status().await?;
         }
     }
-    // If `ebb down` is killed, the leader undoes the shutdown (R102).
+    // It is safe if the deadline kills `ebb down` midway: the leader then cancels the shutdown
+    // (R102).
     let mut down = ebb_command()?;
     down.args(["down", "--timeout", &timeout_s.to_string()]);
     match down.status().await?.success() {

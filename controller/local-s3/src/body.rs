@@ -36,7 +36,7 @@ enum ReadState {
 }
 
 impl FileBody {
-    /// The bytes `at..end` of the file.
+    /// Creates a response body that streams the bytes `at..end` of the file.
     pub(super) fn new(file: File, at: u64, end: u64) -> Self {
         Self { state: ReadState::Idle(file), at, end }
     }

@@ -34,13 +34,14 @@ use super::{
     uploads::Uploads,
 };
 
-/// Number of object folders: few, so that parallel small PUTs share their syncs.
+/// Number of folders over which a bucket's object files are spread. It is small, so that concurrent
+/// small PUTs often share one directory fsync.
 const OBJECT_FOLDER_COUNT: usize = 16;
 const KEY_LOCK_COUNT: usize = 1024;
-/// Threads that read headers at the start.
+/// Number of threads that read the headers of all object files when the server starts.
 const SCAN_THREADS: usize = 4;
 
-/// An object in the index.
+/// An object's entry in the bucket's in-memory index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entry {
     pub(super) etag: Arc<str>,
@@ -59,7 +60,7 @@ impl From<&Head> for Entry {
 pub(super) struct OpenObject {
     pub(super) file: File,
     pub(super) head: Head,
-    /// The offset of its body in the file.
+    /// The offset in the file at which the object's body begins, after the header.
     pub(super) offset: u64,
 }
 
@@ -70,7 +71,8 @@ pub(super) struct BucketStore {
     pub(super) created_ns: i64,
     objects: PathBuf,
     index: RwLock<Index>,
-    /// Names of files with an invalid header. Their keys may exist.
+    /// Names of the object files that have an invalid header. Requests for their keys get an error,
+    /// and not "no such key".
     damaged: Mutex<HashSet<String>>,
     locks: Vec<Arc<tokio::sync::Mutex<()>>>,
     folders: Vec<SharedDirSync>,
@@ -119,7 +121,7 @@ pub(super) fn create(root: &Path, name: &str) -> io::Result<()> {
 struct FolderScan {
     index: Index,
     damaged: HashSet<String>,
-    /// The (key, upload) pairs of objects from completed uploads.
+    /// The key and upload id of each object that was created by a multipart upload.
     completed: HashSet<(String, String)>,
 }
 
@@ -150,7 +152,8 @@ fn scan_folder(objects: &Path, folder: usize) -> io::Result<FolderScan> {
 }
 
 impl BucketStore {
-    /// Reads every header, and removes what a crash left behind. Blocks the thread.
+    /// Opens a bucket's directory: builds the index from the headers of all object files, and
+    /// removes what a crash left behind. Blocks the thread.
     pub(super) fn open(dir: &Path, name: &str) -> io::Result<Self> {
         let objects = dir.join("objects");
         let scans: Vec<io::Result<Vec<FolderScan>>> = std::thread::scope(|scope| {
@@ -236,8 +239,8 @@ impl BucketStore {
         check_write(current.as_ref().map(|e| &*e.etag), if_match, if_none_match)
     }
 
-    /// Whether the condition holds now, to avoid an upload that would be refused. `commit` checks
-    /// it again, and only that result counts.
+    /// Checks a write's If-Match and If-None-Match early, to avoid work for a request that would be
+    /// refused. `commit` checks them again, and only that result counts.
     pub(super) async fn precheck(
         &self,
         key: &str,
@@ -249,7 +252,8 @@ impl BucketStore {
         self.check_conditions(key, &place, if_match, if_none_match)
     }
 
-    /// Makes a staged file the object of its key, if the condition holds.
+    /// Renames a fully written temporary file into place as the object of its key, if the request's
+    /// If-Match and If-None-Match hold. Returns when that is durable.
     pub(super) async fn commit(
         self: &Arc<Self>,
         staged: StagedFile,
@@ -276,7 +280,8 @@ impl BucketStore {
         .await
     }
 
-    /// Deletes a key, if the condition holds. Returns `false` if there was no object.
+    /// Durably deletes the object at a key, if `if_match` holds. Returns `false` if there was no
+    /// object.
     pub(super) async fn remove(
         self: &Arc<Self>,
         key: String,
@@ -341,7 +346,7 @@ fn damaged(key: &str) -> S3Error {
     s3_error!(InternalError, "the object of '{key}' is damaged on disk; see the server's log")
 }
 
-/// Runs a mutation to its end, even if its request is dropped.
+/// Runs a change in a task of its own, so that it completes even if the client disconnects.
 pub(super) async fn run_to_completion<T: Send + 'static>(
     work: impl Future<Output = S3Result<T>> + Send + 'static,
 ) -> S3Result<T> {

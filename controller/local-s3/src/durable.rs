@@ -17,7 +17,7 @@ use std::{
 
 use tokio::sync::Mutex;
 
-/// Runs file work on a blocking thread, to its end, even if the caller goes away.
+/// Runs file I/O on a blocking thread. The work completes even if the caller's future is dropped.
 pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -28,11 +28,11 @@ pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// A folder whose syncs are shared.
+/// Batches the fsyncs of one directory: all callers that arrive during an fsync share the next one.
 pub(super) struct SharedDirSync {
     path: PathBuf,
     syncs_requested: AtomicU64,
-    /// The highest value of `asked` that a finished sync covers.
+    /// The highest value of `syncs_requested` that a finished fsync covers.
     done: Arc<Mutex<u64>>,
     has_failed: Arc<AtomicBool>,
 }
@@ -60,7 +60,8 @@ impl SharedDirSync {
         }
         let covers = self.syncs_requested.load(Ordering::SeqCst);
         let (path, has_failed) = (self.path.clone(), Arc::clone(&self.has_failed));
-        // The task takes the lock, so a dropped caller does not let a second sync start early.
+        // The blocking task owns the lock guard. So if the caller is dropped, no second fsync
+        // starts before this one has ended.
         run_blocking(move || match sync_dir(&path) {
             Ok(()) => {
                 *done = covers;

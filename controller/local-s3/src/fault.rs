@@ -1,17 +1,19 @@
-//! Fault switches of the embedded server: which fault, for which requests, and how often.
+//! Fault injection for the embedded S3 server. A *fault switch* ([`Fault`]) says which fault
+//! occurs, for which requests, and how often.
 //!
-//! They are for tests of the code behind I3: they can lose a reply *after* the request was done,
-//! fail before it, delay it, or cut bodies short. Tests set switches through [`Faults`]. By default
-//! none is set. This module only chooses the fault; `http` carries it out.
+//! Tests use it to check that no file counts as clean before S3 has it (I3). A switch can lose a
+//! reply *after* the request was executed, fail the request, delay it, or cut a body short. Tests
+//! set switches through [`Faults`]; by default none is set. This module only chooses the fault;
+//! `http` carries it out.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use ebb_bucket::Operation;
 
-/// Switches that may be set at the same time.
+/// Maximum number of faults that can be set for injection at the same time.
 pub const FAULTS_MAX: usize = 64;
 
-/// The kinds of faults.
+/// The faults that a test can inject into a request to the embedded S3 server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FaultKind {
     /// Do the request, then close the connection without a reply.
@@ -40,17 +42,18 @@ pub enum FaultKind {
     WrongEtag,
 }
 
-/// One switch.
+/// A rule for injecting a fault: its kind, the requests that it applies to, and how often it
+/// occurs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
     pub kind: FaultKind,
-    /// The operation; `None`: all operations.
+    /// The S3 operation that the fault applies to; `None`: all operations.
     pub op: Option<Operation>,
-    /// Only requests whose key contains this.
+    /// If set, the fault applies only to requests whose path contains this text.
     pub key_contains: Option<String>,
     /// This many matching requests pass before the fault occurs.
     pub skip: u64,
-    /// How often the fault occurs; `None`: until the switch is cleared.
+    /// How many more times the fault occurs; `None`: until [`Faults::clear`] is called.
     pub count: Option<u64>,
 }
 
@@ -76,7 +79,7 @@ impl Fault {
     }
 }
 
-/// The switches of one server; clones share them.
+/// The faults that are set for injection in one embedded S3 server. Clones share the same list.
 #[derive(Debug, Clone, Default)]
 pub struct Faults {
     state: Arc<Mutex<FaultsState>>,
@@ -89,12 +92,13 @@ struct FaultsState {
 }
 
 impl Faults {
-    /// A poisoned lock only means that a test panicked; the state is whole.
+    /// Locks the list of faults. Poisoning is ignored: it only means that a test panicked, and the
+    /// list is still consistent.
     fn state(&self) -> MutexGuard<'_, FaultsState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets a switch. `false`: too many are set.
+    /// Sets a fault for injection. Returns `false` if [`FAULTS_MAX`] faults are set already.
     pub fn add(&self, fault: Fault) -> bool {
         let mut state = self.state();
         let has_capacity = state.faults.len() < FAULTS_MAX;
@@ -108,7 +112,7 @@ impl Faults {
         self.state().faults.clear();
     }
 
-    /// The switches that are still set.
+    /// Returns the faults that are still set, with their remaining counts.
     pub fn pending(&self) -> Vec<Fault> {
         self.state().faults.clone()
     }
@@ -118,7 +122,8 @@ impl Faults {
         self.state().struck
     }
 
-    /// The fault for this request, if any. It counts for the first switch that matches.
+    /// Returns the fault to inject into this request, if any. Only the first matching rule applies,
+    /// and the request is deducted from that rule's `skip` or `count`.
     pub(crate) fn take(&self, op: Operation, key: &str) -> Option<FaultKind> {
         let mut state = self.state();
         let at = state.faults.iter().position(|f| f.matches(op, key))?;

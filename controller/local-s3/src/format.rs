@@ -23,15 +23,17 @@ use ebb_bucket::Metadata;
 const MAGIC: &[u8; 8] = b"EBBS3OBJ";
 const VERSION: u32 = 1;
 const FIXED_HEADER_BYTES: usize = 24;
-/// Room for an etag and two numbers, which are unknown at the start.
+/// Spare bytes in a header for the etag, size and time, which may be unknown when space for the
+/// header is reserved.
 const HEADER_SLACK_BYTES: usize = 128;
 const BODY_ALIGN_BYTES: usize = 256;
-/// The longest header. A key has up to 1 KiB and metadata 8 KiB; each byte takes up to six in JSON.
+/// Maximum size of an object file's header. A key has up to 1 KiB and user metadata 8 KiB, and JSON
+/// escaping takes up to six bytes for each of their bytes.
 const HEADER_BYTES_MAX: usize = 64 * 1024;
 /// Size of the first read of a header; most headers fit.
 const FIRST_READ_BYTES: usize = 4096;
 
-/// The content of the header.
+/// The JSON part of an object file's header: the object's key, etag, size, time and metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Head {
     pub(super) key: String,
@@ -43,12 +45,13 @@ pub(super) struct Head {
     /// Content-Type and similar headers, by lower-case name.
     #[serde(default)]
     pub(super) headers: BTreeMap<String, String>,
-    /// The upload that became this object. After a crash, it shows that this upload is completed.
+    /// The id of the multipart upload that created this object. After a crash, it shows that this
+    /// upload was completed.
     #[serde(default)]
     pub(super) upload: Option<String>,
 }
 
-/// Why a header is refused.
+/// Why the header of an object file can't be read or is invalid.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FormatError {
     #[error("cannot read: {0}")]
@@ -59,7 +62,8 @@ pub(super) enum FormatError {
     Damaged(String),
 }
 
-/// The offset of the body for this header, with room for etag and size.
+/// Returns the file offset at which the body will begin, leaving room for this header with its
+/// final etag and size.
 pub(super) fn reserve(head: &Head) -> io::Result<u32> {
     let json = serde_json::to_vec(head)?.len();
     let offset =
@@ -70,7 +74,7 @@ pub(super) fn reserve(head: &Head) -> io::Result<u32> {
     }
 }
 
-/// The header's bytes, padded to `body_offset`.
+/// Encodes the header of an object file, padded with zeros to `body_offset` bytes.
 pub(super) fn encode(head: &Head, body_offset: u32) -> io::Result<Vec<u8>> {
     let json = serde_json::to_vec(head)?;
     let mut bytes = Vec::with_capacity(body_offset as usize);

@@ -1,4 +1,5 @@
-//! The faults around the S3 service. Without a fault switch, requests go directly to the service.
+//! The HTTP layer of the embedded S3 server, which injects the faults that a test has set. Without
+//! a fault, a request goes directly to the S3 service.
 
 use std::time::Duration;
 
@@ -137,7 +138,7 @@ fn error_reply(status: StatusCode) -> HttpResponse {
     reply
 }
 
-/// The first bytes of a body, and then a closed connection.
+/// Wraps a response body so that the connection is closed after its first `bytes` bytes.
 fn truncated(body: Body, bytes: u64) -> Body {
     use futures::{StreamExt, stream};
     let pieces = stream::unfold((body, bytes, false), |(mut body, left, cut)| async move {
@@ -168,7 +169,8 @@ fn truncated(body: Body, bytes: u64) -> Body {
 #[error("{0}")]
 struct BodyError(s3s::StdError);
 
-/// The operation of a request, for the fault switches.
+/// Determines the S3 operation of an HTTP request, to match it against the faults that tests have
+/// set.
 fn operation_of(
     method: &Method,
     path: &str,

@@ -58,7 +58,7 @@ pub struct ServerConfig {
 }
 
 impl std::fmt::Debug for ServerConfig {
-    /// Secrets stay out of logs.
+    /// Omits the access key and the secret key, so that they stay out of logs.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ServerConfig")
             .field("dir", &self.dir)
@@ -150,12 +150,13 @@ impl EmbeddedServer {
         self.local
     }
 
-    /// `http://address:port`
+    /// Returns the server's URL, in the form `http://address:port`.
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.local)
     }
 
-    /// The configuration for a client of a bucket here.
+    /// Returns a client configuration for a bucket on this server, with its endpoint and
+    /// credentials.
     pub fn bucket_config(&self, bucket: &str) -> BucketConfig {
         BucketConfig::new(bucket)
             .with_endpoint(self.endpoint())
@@ -170,7 +171,8 @@ impl EmbeddedServer {
         &self.faults
     }
 
-    /// Damaged object files found at the start and not replaced since; the log has their names.
+    /// Returns the number of damaged object files that were found at the start, and not replaced
+    /// since. The log has their names.
     pub fn damaged(&self) -> usize {
         self.store.buckets().iter().map(|bucket| bucket.damaged_count()).sum()
     }
@@ -191,7 +193,8 @@ impl Drop for EmbeddedServer {
     }
 }
 
-/// The current time, for object times.
+/// Returns the current time in nanoseconds since the Unix epoch, for the modification times of
+/// objects.
 fn now_ns() -> i64 {
     Timestamp::from(std::time::SystemTime::now()).0
 }

@@ -1,8 +1,9 @@
-//! Listings: one page of an ordered index, with the order and the groups of S3. No I/O.
+//! Computes one page of an S3 listing from an ordered index. No I/O.
 //!
 //! Keys are ordered by bytes. With a delimiter, keys with the same text up to the first delimiter
-//! after the prefix form one entry. The walk skips the rest of such a group, so the cost depends on
-//! the length of the page and not of the group.
+//! after the prefix form one entry: a common prefix, here called a *group*. The scan skips the
+//! other keys of a group, so its cost depends on the length of the page and not on that of the
+//! group.
 
 use std::{
     collections::BTreeMap,
@@ -13,24 +14,24 @@ use std::{
 #[derive(Debug, Clone, Default)]
 pub(super) struct Query<'a> {
     pub(super) prefix: &'a str,
-    /// Empty: no delimiter.
+    /// The delimiter that rolls keys up into common prefixes; empty for none.
     pub(super) delimiter: &'a str,
     pub(super) after: ListingStart,
     pub(super) max: usize,
 }
 
-/// Where a page starts.
+/// The position after which a page of a listing starts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum ListingStart {
     #[default]
     Start,
     Key(String),
-    /// After all keys that begin with this.
+    /// The page starts after all keys with this common prefix.
     Group(String),
 }
 
 impl ListingStart {
-    /// The continuation token, which clients cannot read.
+    /// Encodes the position as a continuation token, which is opaque to clients.
     pub(super) fn to_token(&self) -> Option<String> {
         match self {
             ListingStart::Start => None,
@@ -65,7 +66,7 @@ fn first_key_after_prefix(prefix: &str) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-/// The group that a key belongs to.
+/// Returns the common prefix into which the query's delimiter rolls a key up, if any.
 fn group_of<'k>(key: &'k str, query: &Query<'_>) -> Option<&'k str> {
     if query.delimiter.is_empty() {
         return None;
@@ -75,7 +76,8 @@ fn group_of<'k>(key: &'k str, query: &Query<'_>) -> Option<&'k str> {
     key.get(..query.prefix.len() + at + query.delimiter.len())
 }
 
-/// The start after a `marker` of the old listing API; a group's marker is after the group.
+/// Converts the `marker` of ListObjects (version 1) to a start position. If the marker is a common
+/// prefix, the page starts after all keys with that prefix.
 pub(super) fn after_marker(marker: &str, prefix: &str, delimiter: &str) -> ListingStart {
     let query = Query { prefix, delimiter, ..Query::default() };
     if marker.is_empty() {
@@ -105,7 +107,8 @@ pub(super) fn page<T: Clone>(index: &BTreeMap<Vec<u8>, T>, query: &Query<'_>) ->
     }
     loop {
         let next = index.range((from, Unbounded)).next();
-        // All keys are UTF-8, so this never skips one.
+        // Keys are stored from strings, so the UTF-8 conversion never fails: `None` means the end
+        // of the index.
         let Some((key, value)) = next.and_then(|(k, v)| Some((std::str::from_utf8(k).ok()?, v)))
         else {
             return found;
@@ -114,7 +117,8 @@ pub(super) fn page<T: Clone>(index: &BTreeMap<Vec<u8>, T>, query: &Query<'_>) ->
             return found;
         }
         if found.entries.len() + found.groups.len() >= query.max {
-            // There are more keys. A request for zero entries isn't told so.
+            // The page is full, and more keys follow. A request for zero entries still isn't
+            // reported as truncated.
             found.next = (query.max > 0).then_some(last);
             return found;
         }

@@ -31,7 +31,8 @@ fn part_number(number: i32) -> S3Result<u32> {
     }
 }
 
-/// The header for a part, of which only etag, size and time matter.
+/// Builds the initial file header for a part of a multipart upload. Only its etag, size and time
+/// are used later.
 fn part_head(key: &str) -> Head {
     Head {
         key: key.to_owned(),

@@ -27,7 +27,7 @@ use super::{
     stage::{BODY_BYTES_MAX, DeclaredBodyInfo, Source},
 };
 
-/// User metadata at most, names and values together. AWS allows 2 KiB.
+/// Maximum size of an object's user metadata, names and values together. AWS allows only 2 KiB.
 const METADATA_BYTES_MAX: usize = 8 * 1024;
 const CONTENT_TYPE_DEFAULT: &str = "binary/octet-stream";
 
@@ -64,9 +64,10 @@ const CONTENT_HEADERS: [&str; 6] = [
     "content-language",
     "expires",
 ];
-/// Headers that a copy never takes from its source.
+/// Headers that are stored with an object, but that CopyObject takes only from its request and
+/// never from the source object.
 const UNCOPIED_HEADERS: [&str; 2] = ["x-amz-website-redirect-location", "x-amz-storage-class"];
-/// Tags in the form of a request: `name=value&…`, percent-encoded.
+/// The request header with an object's tags, as percent-encoded `name=value&…`.
 const TAGGING_HEADER: &str = "x-amz-tagging";
 
 /// Returns the headers of a request that are stored with the object.
@@ -102,7 +103,7 @@ fn copied_headers(
     given
 }
 
-/// An object's tags.
+/// Parses an object's tags from its stored `x-amz-tagging` header.
 pub(super) fn tags_of(headers: &BTreeMap<String, String>) -> Vec<Tag> {
     let text = headers.get(TAGGING_HEADER).map_or("", String::as_str);
     let pairs = text.split('&').filter(|pair| !pair.is_empty());
@@ -113,7 +114,7 @@ pub(super) fn tags_of(headers: &BTreeMap<String, String>) -> Vec<Tag> {
     pairs.map(tag).collect()
 }
 
-/// The stored headers in the form of a reply.
+/// Converts an object's stored headers to the HTTP headers of a GET or HEAD response.
 fn reply_headers(kept: &BTreeMap<String, String>) -> HeaderMap {
     let mut shown = HeaderMap::new();
     shown.insert(CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE_DEFAULT));
@@ -136,7 +137,8 @@ pub(super) fn body_length<T>(req: &S3Request<T>, content_length: Option<i64>) ->
     decoded.and_then(|value| value.to_str().ok()?.parse().ok()).or(content_length)
 }
 
-/// The range of the reply, and whether the request asked for a range.
+/// Returns the byte range to send of an object with `size` bytes, and whether the response is
+/// partial because the request had a Range header.
 fn resolve_range(range: Option<&Range>, size: u64) -> S3Result<(std::ops::Range<u64>, bool)> {
     match range {
         None => Ok((0..size, false)),
@@ -280,7 +282,8 @@ impl Service {
         &self,
         req: S3Request<CopyObjectInput>,
     ) -> S3Result<S3Response<CopyObjectOutput>> {
-        // s3s has no fields for the conditions on the destination.
+        // Parse the destination's If-Match and If-None-Match from the raw headers, because the s3s
+        // crate has no fields for them.
         let condition = |name: &str| match req.headers.get(name) {
             None => Ok(None),
             Some(value) => ETagCondition::parse_http_header(value.as_bytes())
@@ -308,7 +311,8 @@ impl Service {
             .is_some_and(|d| d.as_str() == MetadataDirective::REPLACE);
         let metadata = if replace { user_metadata(input.metadata)? } else { source.metadata };
         let headers = copied_headers(source.headers, &req.headers, replace);
-        // A whole object's etag is its MD5, so its copy has the same. Others get a new one.
+        // The etag of a single-PUT object is its MD5, which the copy can keep. The etag of a
+        // multipart object isn't, so the copy's MD5 must be computed.
         let of_parts = source.etag.contains('-');
         let head = Head {
             key: input.key,

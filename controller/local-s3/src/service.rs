@@ -15,9 +15,9 @@ use super::{
     store::Store,
 };
 
-/// The most entries in a page of a listing.
+/// Maximum number of entries in one page of a listing.
 pub(super) const PAGE_ENTRIES_MAX: i32 = 1000;
-/// The most keys in one DeleteObjects.
+/// Maximum number of keys in one DeleteObjects request.
 const KEYS_PER_DELETE_MAX: usize = 1000;
 
 pub(super) struct Service {
@@ -29,7 +29,7 @@ pub(super) fn page_size(asked: Option<i32>) -> S3Result<usize> {
         .map_err(|_| s3_error!(InvalidArgument, "the page size is negative"))
 }
 
-/// Encodes the texts of a listing, if the client asked for that.
+/// Formats the keys and prefixes of a listing response, URL-encoded if the client asked for that.
 struct ListingEncoder {
     encoded: bool,
 }

@@ -35,16 +35,19 @@ use super::{
     internal,
 };
 
-/// Bodies up to this size are collected in memory and written at once.
+/// Maximum size of a request body that is collected in memory and written at once. Larger bodies
+/// are streamed to the file.
 const BUFFERED_BODY_BYTES_MAX: u64 = 1024 * 1024;
-/// Pieces in the queue to the writing thread, per upload.
+/// Maximum number of received pieces of one request body that wait for the thread that writes them
+/// to disk.
 const QUEUED_PIECES_MAX: usize = 8;
-/// Large bodies that are received at the same time, at most. Each needs a blocking thread; the
-/// others (tokio has 512) are for all other work.
+/// Maximum number of large request bodies that are streamed to disk at the same time. Each occupies
+/// one of tokio's 512 blocking threads, and the rest must stay free for other work.
 const STREAMED_BODIES_MAX: usize = 64;
-/// The timeout for the next piece of a body.
+/// How long the server waits for the next piece of a request body before it fails the request.
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Objects up to this size may use a disk's reserve, so that a cluster can renew its ownership.
+/// Objects up to this size are written even if the disk's free space is below the reserve, so that
+/// a cluster can still renew the small object that marks the bucket as its own.
 const RESERVE_EXEMPT_BYTES_MAX: u64 = 4096;
 const COPY_BUFFER_BYTES: usize = 256 * 1024;
 /// S3's own limit for one PUT or part.
@@ -58,7 +61,8 @@ pub(super) struct StagedFile {
 }
 
 impl StagedFile {
-    /// Renames the file. This is durable after the next sync of the folder of `to`.
+    /// Renames the temporary file to its final path. The rename is durable only after the next
+    /// fsync of the folder of `to`.
     pub(super) fn rename(mut self, to: &Path) -> io::Result<Head> {
         fs::rename(&self.path, to)?;
         self.committed = true;
@@ -75,7 +79,8 @@ impl Drop for StagedFile {
     }
 }
 
-/// What the client says about the body.
+/// The length and checksums that the client has declared for a request body. The received bytes are
+/// verified against them.
 #[derive(Default)]
 pub(super) struct DeclaredBodyInfo {
     pub(super) length: Option<i64>,
@@ -84,11 +89,12 @@ pub(super) struct DeclaredBodyInfo {
     pub(super) trailers: Option<TrailingHeaders>,
 }
 
-/// A source of bytes for an assembled body.
+/// A source of bytes for an object that is built from existing files, by a copy or by completing a
+/// multipart upload.
 pub(super) enum Source {
     /// A range of a file's bytes.
     Range(File, std::ops::Range<u64>),
-    /// The body of a part. Its etag and size must match.
+    /// The body of an uploaded part. The header of the part's file must have this etag and size.
     Part { path: PathBuf, etag: std::sync::Arc<str>, size: u64 },
 }
 
@@ -110,14 +116,15 @@ impl Source {
     }
 }
 
-/// The folder of a bucket's unfinished files.
+/// A bucket's `tmp/` folder, in which object files are written before they are renamed into place.
 pub(super) struct Staging {
     dir: PathBuf,
     next: AtomicU64,
     stream_permits: Semaphore,
 }
 
-/// A file that is being written.
+/// Writes the body of a temporary object file, and computes its checksums. Deletes the file if
+/// dropped before `finish`.
 struct Writer {
     file: File,
     path: PathBuf,
@@ -153,8 +160,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Refuses bytes that would take the last half of the disk's reserve: the metadata may be on
-    /// this disk. The first half is for flushes while the leader refuses new names.
+    /// Fails if writing `bytes` would leave less than half of the disk's reserve free, because the
+    /// metadata server may need this disk. The other half lets flushes go on while the leader
+    /// already refuses new files.
     fn check_free_space(&self, bytes: u64) -> io::Result<()> {
         if self.size + bytes <= RESERVE_EXEMPT_BYTES_MAX {
             return Ok(());
@@ -206,7 +214,8 @@ impl Staging {
         self.dir.join(self.next.fetch_add(1, Ordering::Relaxed).to_string())
     }
 
-    /// Receives a body from the network.
+    /// Writes a request body to a synced temporary file, and verifies its declared length and
+    /// checksums.
     pub(super) async fn receive(
         &self,
         head: Head,
@@ -263,7 +272,8 @@ impl Staging {
             .await
             .map_err(|e| internal("take in a body", io::Error::other(e)))?;
         let (queue, mut pieces) = mpsc::channel::<Bytes>(QUEUED_PIECES_MAX);
-        // Sent after the whole body. Without it, the end of the queue is a failure.
+        // This channel signals that the whole body has arrived. If the queue closes without the
+        // signal, the writer discards the file.
         let (whole, is_whole) = std::sync::mpsc::channel::<()>();
         let writing = tokio::spawn(run_blocking(move || {
             let mut writer = Writer::create(path, &head, checksums)?;
@@ -314,7 +324,7 @@ impl Staging {
         }
     }
 
-    /// Stages an empty body.
+    /// Creates a synced temporary file with a header and an empty body.
     pub(super) async fn empty(&self, head: Head) -> S3Result<StagedFile> {
         self.receive(
             head,
@@ -324,8 +334,8 @@ impl Staging {
         .await
     }
 
-    /// Stages a body made of ranges of other files, in order. With `hash`, its MD5 becomes the
-    /// etag. Without, `head` has the etag, and the kernel copies the bytes.
+    /// Concatenates ranges of existing files into a synced temporary file. With `hash`, the MD5 of
+    /// the result becomes the etag. Otherwise `head` has the etag, and the kernel copies the bytes.
     pub(super) async fn assemble(
         &self,
         head: Head,

@@ -26,7 +26,8 @@ use super::{
 };
 
 const FORMAT: &str = "ebb-s3 1\n";
-/// How long a start waits for another server in the same directory that is just ending.
+/// How long a starting server waits for the directory's lock, which a server that is just exiting
+/// may still hold.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Store {
@@ -59,7 +60,8 @@ impl Store {
     /// Opens or creates the directory, and reads everything in it. Blocks the thread.
     pub(super) fn open(dir: &Path, wanted: &[String]) -> Result<Self, ServerError> {
         let failed = |source| ServerError::Directory { dir: dir.to_owned(), source };
-        // Object files have no owner of their own, so this mode protects them all.
+        // Mode 0700 on the top directory is what keeps other users from reading the object files
+        // below it.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
         let lock = lock(dir)?;
         let mark = dir.join("FORMAT");

@@ -35,7 +35,8 @@ use ebb_bucket::{PART_BYTES_MIN, PART_NUMBER_MAX};
 
 const UPLOAD_FILE: &str = "upload";
 
-/// Open uploads by key, then id, which is the order of listings.
+/// The open multipart uploads, sorted by key and then upload id, as ListMultipartUploads returns
+/// them.
 type OpenUploads = BTreeMap<(String, String), Arc<Upload>>;
 
 pub(super) struct Uploads {
@@ -54,7 +55,7 @@ pub(super) struct Upload {
 }
 
 struct UploadState {
-    /// False once completed or aborted.
+    /// Whether the multipart upload is still open: false once it is completed or aborted.
     open: bool,
     parts: BTreeMap<u32, Entry>,
 }
@@ -64,7 +65,8 @@ fn part_name(number: u32) -> String {
 }
 
 impl Uploads {
-    /// Blocks the thread. `completed` has the (key, upload) pairs of complete objects.
+    /// Loads a bucket's open multipart uploads from disk, and deletes those in `completed`, which
+    /// has the key and upload id of each finished object. Blocks the thread.
     pub(super) fn open(dir: PathBuf, completed: &HashSet<(String, String)>) -> io::Result<Self> {
         let mut open = OpenUploads::new();
         for entry in fs::read_dir(&dir)? {
@@ -76,7 +78,8 @@ impl Uploads {
                 }
                 Ok(_) => fs::remove_dir_all(&path)?,
                 Err(_) if !path.join(UPLOAD_FILE).exists() => fs::remove_dir_all(&path)?,
-                // This upload was acknowledged, so an operator must look at it.
+                // Keep the damaged folder for an operator to inspect, because the upload was
+                // acknowledged to a client.
                 Err(error) => tracing::error!(path = %path.display(), %error, "damaged upload"),
             }
         }
@@ -93,7 +96,8 @@ impl Uploads {
         found.ok_or_else(|| s3_error!(NoSuchUpload))
     }
 
-    /// Up to `max` uploads after the marker, and whether there are more.
+    /// Returns up to `max` open multipart uploads with this key prefix, after the marker `after`,
+    /// and whether more follow.
     pub(super) fn list(
         &self,
         prefix: &str,
@@ -126,7 +130,7 @@ impl Upload {
                 Ok((part, _)) => {
                     parts.insert(number, Entry::from(&part));
                 }
-                // A Complete that names this part will be refused.
+                // Skip the damaged part. A CompleteMultipartUpload that names it will be refused.
                 Err(error) => tracing::error!(path = %path.display(), %error, "damaged part"),
             }
         }
@@ -144,7 +148,7 @@ impl Upload {
         }
     }
 
-    /// The parts so far, ascending.
+    /// Returns the parts uploaded so far, sorted by part number.
     pub(super) async fn parts(&self) -> S3Result<Vec<(u32, Entry)>> {
         let state = self.state.lock().await;
         if !state.open {
@@ -153,7 +157,8 @@ impl Upload {
         Ok(state.parts.iter().map(|(n, e)| (*n, e.clone())).collect())
     }
 
-    /// Makes a staged body part `number`; replaces an earlier one.
+    /// Durably renames a fully written temporary file into place as part `number`. Replaces an
+    /// earlier part with that number.
     pub(super) async fn put_part(
         self: Arc<Self>,
         number: u32,
@@ -176,7 +181,8 @@ impl Upload {
         .await
     }
 
-    /// The parts that a Complete names, with their order, etags and minimum sizes checked.
+    /// Returns the parts that a CompleteMultipartUpload names, after checking their order, etags
+    /// and minimum sizes.
     fn validate_named_parts(
         state: &UploadState,
         named: &[(u32, Option<String>)],
@@ -204,7 +210,8 @@ impl Upload {
     }
 }
 
-/// The MD5 of the parts' MD5s, and the number of parts.
+/// Computes the etag of a multipart object as S3 does: the MD5 of the parts' MD5s, a dash, and the
+/// number of parts.
 fn multipart_etag(parts: &[(u32, Entry)]) -> S3Result<String> {
     let mut md5 = Md5::new();
     for (_, part) in parts {
@@ -216,7 +223,8 @@ fn multipart_etag(parts: &[(u32, Entry)]) -> S3Result<String> {
 }
 
 impl BucketStore {
-    /// `head` has the key, metadata and headers of the future object.
+    /// Durably creates a multipart upload, and returns its id. `head` has the key, metadata and
+    /// headers of the future object.
     pub(super) async fn create_upload(self: &Arc<Self>, head: Head) -> S3Result<String> {
         let mut random = [0u8; 16];
         getrandom::fill(&mut random)
@@ -294,7 +302,8 @@ impl BucketStore {
             if !state.open {
                 return Err(s3_error!(NoSuchUpload));
             }
-            // Removes this file first: without it, a restart removes the whole upload.
+            // Deleting the `upload` file is the commit point of the abort: a restart removes any
+            // upload folder that lacks it.
             let dir = upload.dir.clone();
             run_blocking(move || {
                 fs::remove_file(dir.join(UPLOAD_FILE))?;

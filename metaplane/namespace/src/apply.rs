@@ -1,4 +1,4 @@
-//! Dispatches commands to the modules.
+//! Applies log entries: passes each command to the module that implements it.
 
 use crate::check::repair::Repairer;
 use crate::dump::DumpLoader;
@@ -18,8 +18,8 @@ use ebb_metaplane_protocol::command::{Access, Command, CommandReply, LogEntry};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
 impl Machine {
-    /// Applies a log entry: one reply per command, in order. The same entries give the same bytes
-    /// in every store.
+    /// Applies the commands of a Raft log entry in order, and returns one reply per command. It is
+    /// deterministic: the same entries produce the same bytes in every voter's store.
     pub fn apply(kv: &mut dyn Kv, entry: &LogEntry) -> Vec<CommandReply> {
         let mut cache = EntryCache::new(kv);
         let apply = |command| {
@@ -36,7 +36,8 @@ impl Machine {
     }
 }
 
-/// Increments the sequence and advances the clock.
+/// Creates the context for one command: increments the count of applied commands, and advances the
+/// state machine's clock to `now`, unless the clock is already later.
 fn begin(kv: &mut dyn Kv, now: Time) -> FsResult<Ctx<'_>> {
     let clock = Reader(&*kv).clock()?;
     let mut ctx = Ctx { kv, now: now.max(clock), sequence: 0, made_at: 0 };
@@ -55,7 +56,8 @@ fn or_refused<T>(result: FsResult<T>, reply: impl FnOnce(T) -> CommandReply) -> 
     }
 }
 
-/// Bits of a session's id below the incarnation.
+/// Number of low bits of a session id that count sessions. The bits above hold the cluster's
+/// incarnation.
 const SESSION_NUMBER_BITS: u32 = 32;
 
 impl Ctx<'_> {
@@ -126,7 +128,8 @@ impl Ctx<'_> {
                 or_refused(self.final_check_begin(keys), CommandReply::Keys)
             }
             Command::KeyDone(results) => {
-                // An error of one key must not leave the others in flight.
+                // Apply all results before returning an error. Otherwise one key's error would
+                // leave the requests of the other keys marked as in flight.
                 let all: Vec<_> =
                     results.iter().map(|(nonce, r)| self.apply_s3_result(*nonce, r)).collect();
                 done(all.into_iter().collect())
@@ -203,11 +206,12 @@ impl Ctx<'_> {
         self.kv.set_counter(Counter::ClusterHigh, (cluster.0 >> 64) as u64);
         self.kv.set_counter(Counter::ClusterLow, cluster.0 as u64);
         self.kv.set_counter(Counter::Incarnation, u64::from(incarnation.0));
-        // A mount may outlive its cluster: no new session may get its session's number.
+        // Session ids start with the incarnation, so that a mount that has outlived an earlier
+        // cluster can't share its session id with a new client.
         self.kv.set_counter(Counter::NextSession, u64::from(incarnation.0) << SESSION_NUMBER_BITS);
         let count = PgCount::new(pg_count);
         self.kv.set_counter(Counter::PgCount, u64::from(count.raw()));
-        // The root's id is 1 in every incarnation.
+        // The root directory has inode id 1 in every incarnation of the cluster.
         self.kv.set_counter(Counter::NextInode, InodeId::ROOT.0);
         let (mode, uid, gid) = access.root;
         let mut root = Inode::new(

@@ -37,7 +37,8 @@ fn object_of(n: &Inode) -> Option<Object> {
 }
 
 impl Reader<'_> {
-    /// Refuses every change except the load itself.
+    /// Fails while a dump of the namespace is being loaded, because nothing else may change the
+    /// namespace then.
     pub(crate) fn refuse_while_loading(&self) -> FsResult<()> {
         match self.counter(Counter::Loading)? {
             0 => Ok(()),
@@ -47,12 +48,13 @@ impl Reader<'_> {
         }
     }
 
-    /// The root's record, which no walk visits.
+    /// Returns the dump record of the root directory, which [`Self::dump_page`] doesn't include.
     pub fn dump_root(&self) -> FsResult<Record> {
         self.dump_record(&*self.inode(InodeId::ROOT)?, String::new())
     }
 
-    /// The next records of a walk, at most `limit`, directories before their entries.
+    /// Continues a traversal of the tree, and returns the dump records of up to `limit` more
+    /// inodes. A directory comes before its entries.
     pub fn dump_page(&self, walk: &mut Walk, limit: usize) -> FsResult<Vec<Record>> {
         let mut records = Vec::new();
         let mut prefix: Option<(InodeId, String)> = None;
@@ -73,8 +75,8 @@ impl Reader<'_> {
         Ok(records)
     }
 
-    /// A record for one name of a file with several. The first name in the order of the walk gets
-    /// the file, the others get its path.
+    /// Returns the dump record for one name of a hard-linked file. The name that comes first in the
+    /// dump gets the file's full record. Each other name gets a link record with that first path.
     fn dump_name(&self, n: &Inode, path: String) -> FsResult<Record> {
         let own = self.inode(n.file_id())?;
         let mut first = (self.path_of(own.id)?, own.id);
@@ -82,7 +84,8 @@ impl Reader<'_> {
             first = first.min((self.path_of(id)?, id));
         }
         let holder = self.inode(first.1)?;
-        // If both objects are copies of each other, each name keeps the one at its key.
+        // If the file's own object and that of its first name are both current, each name can keep
+        // the object at its own S3 key.
         let alike = own.is_clean_copy() && holder.is_clean_copy();
         if n.id == holder.id {
             let mut record = self.dump_record(&own, path)?;
@@ -134,7 +137,7 @@ impl Reader<'_> {
     }
 }
 
-/// Loads a dump.
+/// Loads the records of a namespace dump into an empty state machine.
 pub(crate) struct DumpLoader<'a, 'k> {
     pub(crate) ctx: &'a mut Ctx<'k>,
 }
@@ -164,7 +167,8 @@ impl DumpLoader<'_, '_> {
         if !r.is_formatted()? {
             return Err(crate::again("starting"));
         }
-        // Jobs leave `.ebb/jobs` behind.
+        // An empty namespace has the root directory, and also `.ebb` and `.ebb/jobs` if a job has
+        // ever run.
         let own = if r.entry(InodeId::ROOT, RESERVED)?.is_some() { 3 } else { 1 };
         let names = r.counter(Counter::Inodes)?.saturating_sub(own);
         if names > 0 {
@@ -193,7 +197,8 @@ impl DumpLoader<'_, '_> {
             return refuse(&d.path, "its directory is not before it");
         };
         if self.ctx.read().entry(parent, name.as_bytes())?.is_some() {
-            // Loaded before: a repeated request, or a continued load.
+            // The name is already loaded, because the request is a retry or an interrupted load was
+            // restarted.
             return Ok(());
         }
         if let Err(e) = check_name(parent, name.as_bytes()) {
@@ -234,12 +239,14 @@ impl DumpLoader<'_, '_> {
         Ok(())
     }
 
-    /// Loads another name of a file that was loaded before.
+    /// Loads the dump record of a hard link. The file that it links to must be loaded already.
     fn load_link(&mut self, d: &Record, parent: InodeId, name: &str) -> FsResult<()> {
         let path = str::from_utf8(&d.target).unwrap_or_default();
         let top = path.split('/').next().unwrap_or_default();
         if self.ctx.read().other_shard_for_name(InodeId::ROOT, top.as_bytes())?.is_some() {
-            // The dump comes from a cluster with fewer metadata shards: one file becomes two.
+            // The linked file is in another metadata shard, because the dump comes from a cluster
+            // with fewer shards. Hard links can't cross shards, so load this name as a separate
+            // file.
             let size = d.object.as_ref().map_or(0, |o| o.length);
             let (kind, target, lost) = (FileKind::File, Vec::new(), d.object.is_none());
             return self.load_record(&Record { kind, target, size, lost, ..d.clone() });
@@ -320,13 +327,15 @@ impl DumpLoader<'_, '_> {
             let dir = if d.listed { Directory::complete(Time(0)) } else { Directory::listing() };
             n.dir = Some(dir);
         }
-        // An object has one owner: the second file had lost it in a conflict before the dump.
+        // An S3 object can belong to only one inode. If a second file names the same key, that file
+        // had already lost the object in a conflict before the dump.
         let object = match &d.object {
             Some(o) if self.ctx.read().owner_of(&o.key)?.is_none() => Some(o),
             _ => None,
         };
         if let Some(o) = object {
-            // If data nodes had more of the file, it gets the whole object, as it was stored.
+            // If the file had dirty data on the nodes, that data is not in the dump. The file then
+            // reverts to its whole last object.
             let limit = if d.unstored { o.length } else { o.valid.min(o.length) };
             n.layout.backing =
                 Some(Backing { key: o.key.clone(), etag: o.etag.clone(), length: o.length, limit });
@@ -360,7 +369,8 @@ impl DumpLoader<'_, '_> {
 }
 
 impl Reader<'_> {
-    /// The inode at a path without slashes at its ends.
+    /// Returns the inode at a path that is relative to the root directory, and has no leading or
+    /// trailing slash.
     fn resolve(&self, path: &str) -> FsResult<Option<InodeId>> {
         let mut at = InodeId::ROOT;
         for name in path.split('/').filter(|_| !path.is_empty()) {

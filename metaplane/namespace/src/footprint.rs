@@ -1,5 +1,5 @@
-//! The inodes that a record of the store is about, so that the leader can recall cached data when
-//! commands are applied (docs/change/PROTOCOL.md, R52).
+//! Maps records of the key-value store to inodes, so that the leader knows which cached inodes to
+//! recall from clients when a command changes a record (docs/change/PROTOCOL.md, R52).
 
 use crate::state::inode::Inode;
 use crate::state::tables::{DIR_ENTRY_TABLE, INODE_TABLE, REPLY_TABLE, u64_at};
@@ -7,9 +7,9 @@ use ebb_dataplane_protocol::{ContentId, Generation, InodeId, codec};
 use ebb_metaplane_protocol::Attr;
 use std::hash::{DefaultHasher, Hasher};
 
-/// The inode that a record is about: the inode itself, or the directory of an entry. A remembered
-/// reply is about its command's changes, and gets a number that no inode has (they count up from
-/// 1).
+/// Returns the inode that the record with this store key belongs to; for a directory entry, the
+/// directory. A remembered reply gets a pseudo id that no inode has, so that a retry can wait for
+/// the recalls of the original command.
 pub fn inode_of(key: &[u8]) -> Option<InodeId> {
     match *key.first()? {
         INODE_TABLE | DIR_ENTRY_TABLE => u64_at(key, 1).ok().map(InodeId),
@@ -22,15 +22,16 @@ pub fn inode_of(key: &[u8]) -> Option<InodeId> {
     }
 }
 
-/// Whether two versions of a record are the same to clients: they have the same attributes, and the
-/// same holder of a delegation. The progress of a flush (dirty or not, content id) doesn't count:
-/// clients see it as it was when they asked.
+/// Whether two versions of a record look the same to clients, so that the change needs no recall:
+/// attributes and delegation holder are equal. The progress of a flush (dirty flag, content id,
+/// generation) is ignored; clients may see old values of it.
 pub fn is_shown_alike(key: &[u8], before: &[u8], after: &[u8]) -> bool {
     if before == after {
         return true;
     }
     if key.first() == Some(&DIR_ENTRY_TABLE) {
-        // An entry begins with the inode that clients see. A further name has its own after that.
+        // Compare only the first 8 bytes of a directory entry, the inode id that clients see. The
+        // id of a hard link's hidden inode may follow.
         return before.get(..8) == after.get(..8);
     } else if key.first() != Some(&INODE_TABLE) {
         return false;

@@ -60,40 +60,47 @@ pub use users::quota::{FAR_BYTES, quota_account};
 
 /// Reasons of `FsError::Again` that the leader handles before it proposes the operation again.
 pub mod why {
-    /// The subtree is not completely listed: list [`crate::Reader::incomplete_under`], then retry.
+    /// The subtree is not completely listed from S3. The leader lists the directories from
+    /// [`crate::Reader::incomplete_under`], and retries.
     pub const LISTING: &str = "listing";
-    /// Known only from a LIST: HEAD the object (`SetIngestAttrs`), then retry.
+    /// The inode is known only from an S3 listing. The leader reads its attributes with a HEAD
+    /// request (`SetIngestAttrs`), and retries.
     pub const ATTRIBUTES: &str = "attributes";
-    /// The generation is being sealed.
+    /// A flush is sealing the file's current generation on the data nodes.
     pub const SEALING: &str = "sealing";
     /// The file has too many pending truncates.
     pub const TRUNCATES: &str = "pending truncates";
-    /// Too many unanswered requests of this session.
+    /// The session has too many replies that its client hasn't acknowledged.
     pub const REPLIES: &str = "replies";
-    /// The first metadata shard must make the groups of a pool; its number follows.
+    /// The first metadata shard must create the placement groups of a pool. The pool's number
+    /// follows this text.
     pub const POOL: &str = "pool ";
     /// The inode is on its way to another metadata shard.
     pub const MOVING: &str = "moving";
-    /// The inode has just moved to another metadata shard: a rename has to ask there.
+    /// The inode has just moved to another metadata shard, so the rename must be sent to that
+    /// shard.
     pub const MOVED: &str = "moved";
     /// The directory's names are delegated to another session, which is asked to return them.
     pub use ebb_metaplane_protocol::batch::DELEGATED;
-    /// Directories below may be delegated. All sessions in the volume are asked to return theirs.
+    /// Directories in the subtree may be delegated. The leader recalls the delegations of all
+    /// sessions in the volume.
     pub const DELEGATED_BELOW: &str = "delegated below";
-    /// No path shows a key below the directory; the key follows. Check whether it is still in the
-    /// bucket, then retry.
+    /// The directory has an S3 key below it that no path can show; the key follows this text. The
+    /// leader checks whether the key still exists, and retries.
     pub const UNMAPPABLE: &str = "unmappable ";
     /// The files have too much inline data for a move to another metadata shard: flush
     /// [`crate::Reader::inline_files_below`], then retry.
     pub const INLINE_DATA: &str = "inline data";
-    /// The quota has space only after the last close of unlinked files.
+    /// The operation fits the quota only after unlinked files that are still open have been closed.
     pub const UNLINKED: &str = "unlinked files";
-    /// A quota has room only after delegations are returned. The number of its account follows.
+    /// The operation fits the quota only after sessions return the names reserved for their
+    /// delegations. The id of the quota account follows this text.
     pub const RESERVED: &str = "reserved ";
     /// The lock must wait for another owner's lock.
     pub use ebb_metaplane_protocol::lock::LOCKED;
 }
 
-/// The state machine. All its state is behind [`Kv`].
+/// The replicated state machine of the namespace. It has no fields: all its state is in the
+/// key-value store ([`Kv`]) that each call gets.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Machine;

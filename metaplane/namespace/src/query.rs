@@ -9,7 +9,7 @@ use ebb_metaplane_protocol::query::StatFs;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Query, QueryReply};
 
 impl Machine {
-    /// Answers a read.
+    /// Answers a client's read-only query from the state in `kv`.
     pub fn query(kv: &dyn KvRead, query: &Query) -> FsResult<QueryReply> {
         let r = Reader(kv);
         match query {
@@ -62,14 +62,15 @@ impl Machine {
             }
             Query::StatFs => {
                 let map = r.map()?;
-                // Spares hold nothing.
+                // Nodes that are still `Joining` store no data, so their capacity doesn't count.
                 let alive = map.nodes.iter().filter(|n| n.state != NodeState::Joining);
                 let devices = alive.filter(|n| !map.is_in_memory(n.id));
                 Ok(QueryReply::StatFs(StatFs {
                     inodes: r.counter(Counter::Inodes)?,
                     used_bytes: r.counter(Counter::UsedBytes)?,
                     capacity_bytes: devices.map(|n| n.capacity_bytes).sum(),
-                    // Only the nodes know it; the server adds it from their heartbeats.
+                    // Only the data nodes know how many bytes are dirty. The metadata server fills
+                    // this in from their heartbeats.
                     dirty_bytes: 0,
                     upload_steps: 0,
                 }))

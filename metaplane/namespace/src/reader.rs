@@ -1,6 +1,6 @@
-//! Reads for the leader's workers: the dirty queue, flushes of a dead leader, revalidation, counts.
-//! (Keys: `key_work`; notices: `notices`; names: `lookup_state`, `directory_origin`, `path_of`,
-//! `key_of`; sessions: `sessions`; grants: `control_grant`.)
+//! Read-only queries for the leader's background workers: the dirty queue, flushes that a former
+//! leader left unfinished, comparisons with S3, and counts. More queries of [`Reader`] are in the
+//! modules of their topics.
 
 use crate::flush::walks::Walk;
 use crate::limits::SYMLINK_BYTES_MAX;
@@ -16,105 +16,111 @@ use ebb_metaplane_protocol::xattr::{
 };
 use ebb_metaplane_protocol::{Attr, FsResult, JobTotals, Time};
 
-/// Progress of a flush.
+/// How far the flush of a dirty inode has got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlushStage {
-    /// Waits to be flushed.
+    /// The inode waits for its flush to begin.
     Dirty,
-    /// `FlushBegin` was committed; `FlushSealed` or `FlushAbort` comes next.
+    /// The primaries are sealing this generation. The command `FlushSealed` or `FlushAbort` comes
+    /// next.
     Sealing(Generation),
-    /// The store is planned. The result of this nonce comes next (`FlushCommit`, or `KeyDone` after
-    /// a lookup).
+    /// This generation is being uploaded, by the S3 request with this nonce. Its result comes next:
+    /// in `FlushCommit`, or in `KeyDone` after a lookup.
     Flushing(Generation, u128),
 }
 
-/// A page of a directory.
+/// One page of a directory's entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DirPage {
-    /// In name order.
+    /// The entries of this page, sorted by name.
     pub entries: Vec<DirEntry>,
     /// Whether this is the last page.
     pub end: bool,
 }
 
-/// An inode of the dirty queue.
+/// An entry of the dirty queue: an inode that must be flushed to S3, or is being flushed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DirtyInode {
-    /// The inode.
+    /// The dirty inode's id.
     pub inode: InodeId,
-    /// When it became dirty.
+    /// When the inode became dirty.
     pub since: Time,
-    /// Progress of its flush.
+    /// How far the inode's flush has got.
     pub stage: FlushStage,
-    /// A HEAD (`SetIngestAttrs`) is due before it can be flushed.
+    /// The inode's attributes must be read from S3 with a HEAD request (`SetIngestAttrs`) before it
+    /// can be flushed.
     pub needs_attrs: bool,
-    /// The inode has pending truncates: `FlushBegin` skips it until `NoticesDone`.
+    /// The inode has truncates that some primaries haven't acknowledged. `FlushBegin` skips the
+    /// inode until they have.
     pub has_pending_truncates: bool,
-    /// Data nodes may have the only copy of some of its bytes.
+    /// Data nodes may have the only copy of some of the file's bytes.
     pub is_on_nodes: bool,
-    /// The directory of its name.
+    /// The inode's parent directory.
     pub parent: InodeId,
-    /// Its volume, or [`VolumeId::NONE`].
+    /// The volume that the inode is in, or [`VolumeId::NONE`].
     pub volume: VolumeId,
 }
 
-/// The object that an open compares with S3.
+/// What is needed to check whether another program has changed a clean file's object in S3.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Revalidation {
-    /// Key.
+    /// The S3 key of the file's object.
     pub key: String,
-    /// Etag it should have.
+    /// The etag that the object has if it is unchanged.
     pub etag: String,
-    /// When the file was last compared.
+    /// When the file was last compared with its object in S3.
     pub validated: Time,
-    /// For [`ebb_metaplane_protocol::flush::Adopt::lineage`].
+    /// The file's current lineage. It is passed back in
+    /// [`ebb_metaplane_protocol::flush::Adopt::lineage`], so that a result is ignored if the
+    /// content was replaced meanwhile.
     pub lineage: Lineage,
 }
 
-/// Counts for the status.
+/// Counts and settings of the state machine, for `ebb status`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MachineCounts {
-    /// Inodes known.
+    /// Number of inodes in this metadata shard.
     pub inodes: u64,
-    /// Bytes of files.
+    /// Sum of the sizes of all regular files, in bytes.
     pub used_bytes: u64,
-    /// Inodes that S3 does not hold yet.
+    /// Number of inodes that wait for a flush to S3, or are being flushed.
     pub dirty_inodes: u64,
-    /// When the oldest of them became dirty.
+    /// When the oldest dirty inode became dirty.
     pub dirty_oldest: Option<Time>,
-    /// Pending deletes and lookups.
+    /// Number of S3 keys that wait for a delete, or for a lookup after a lost reply.
     pub pending_keys: u64,
-    /// Notices that aren't acknowledged yet.
+    /// Number of queued messages for primaries that aren't acknowledged yet.
     pub notices: u64,
-    /// Directory renames whose walk hasn't ended.
+    /// Number of directory renames whose subtrees are not completely traversed yet.
     pub moves: u64,
-    /// Live sessions.
+    /// Number of open client sessions.
     pub sessions: u64,
-    /// Wanted nodes.
+    /// The desired number of data nodes.
     pub desired_nodes: u32,
-    /// The last wanted number above zero.
+    /// The last desired number of data nodes above zero. A cluster that was scaled to zero wakes up
+    /// with this many.
     pub wake_nodes: u32,
     /// Limits of automatic sizing, if it is on.
     pub sizing: Option<Sizing>,
     /// Whether the cluster is shutting down.
     pub shutting_down: bool,
-    /// Whether that shutdown is final.
+    /// Whether `ebb down` has confirmed the shutdown, so that no leader cancels it.
     pub is_down: bool,
     /// Files whose data was lost with an abandoned node.
     pub lost_files: u64,
-    /// Sums over all jobs.
+    /// The number of jobs, and the sums of their sizing hints.
     pub jobs: JobTotals,
 }
 
-/// Counts of the work that commands have left for the leader's loops.
+/// Counts of the background work that applied commands have left for the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PendingWork {
-    /// Pending deletes and lookups.
+    /// Number of S3 keys that wait for a delete, or for a lookup after a lost reply.
     pub pending_keys: u64,
-    /// Notices that aren't acknowledged yet.
+    /// Number of queued messages for primaries that aren't acknowledged yet.
     pub notices: u64,
-    /// Directory renames whose walk hasn't ended, plus 1 each if the volume pass or the removal of
-    /// jobs has work.
+    /// Number of directory renames whose subtrees are not completely traversed, plus 1 if volume
+    /// ids must be corrected, plus 1 if ended jobs must be removed.
     pub moves: u64,
     /// 1 if there are unlinked files that are kept for open leases.
     pub lingering: u64,
@@ -123,12 +129,13 @@ pub struct PendingWork {
 }
 
 impl Reader<'_> {
-    /// The machine's sequence. `Ingest::listed_at` is its value from when the S3 call began.
+    /// Returns the number of commands applied so far, which is the sequence number of the last one.
+    /// `Ingest::listed_at` must be this number from when the S3 request began.
     pub fn sequence(&self) -> FsResult<u64> {
         self.counter(Counter::Sequence)
     }
 
-    /// The highest time of a log entry so far.
+    /// Returns the state machine's clock: the latest timestamp of all applied log entries.
     pub fn clock(&self) -> FsResult<Time> {
         Ok(Time(self.counter(Counter::Clock)? as i64))
     }
@@ -138,11 +145,13 @@ impl Reader<'_> {
         Ok(self.counter(Counter::Formatted)? != 0)
     }
 
-    /// Attributes of an inode, and whether a HEAD is due first.
+    /// Returns an inode's attributes, and whether they are incomplete until a HEAD request has read
+    /// them from S3.
     pub fn attr(&self, inode: InodeId) -> FsResult<(Attr, bool)> {
         let mut n = self.inode(inode)?;
         if n.file_id() != inode {
-            // The inode may just have been recognised as a further name of a file.
+            // The inode may just have been recognised as a hard link. Return the attributes of the
+            // file that it links to.
             n = self.inode(n.file_id())?;
         }
         Ok((n.attr(), !n.attrs_complete))
@@ -152,8 +161,8 @@ impl Reader<'_> {
     /// [`PAGE_ENTRIES_MAX`].
     pub fn page(&self, dir: InodeId, after: &[u8], limit: u32) -> FsResult<DirPage> {
         let d = self.dir_inode(dir)?;
-        // A directory in which Ebbtide or s3fs has made a symbolic link has a marker. So in a
-        // directory without a marker, every object is a regular file.
+        // Ebbtide and s3fs write a marker object for each directory in which they create a symbolic
+        // link. So in a directory without a marker, every object is a regular file.
         let is_bare = dir != InodeId::ROOT && d.attrs_complete && d.layout.backing.is_none();
         let limit = limit.clamp(1, PAGE_ENTRIES_MAX) as usize;
         let mut names = self.entries(dir, after, limit + 1)?;
@@ -174,10 +183,10 @@ impl Reader<'_> {
         Ok(DirPage { entries, end })
     }
 
-    /// The entries after an inode whose attributes are prefetched with the inode's own. Their
-    /// number is that of the entries directly before the inode whose attributes are known, up to
-    /// `most`. So a program that reads a directory in order doubles the prefetch at each miss, and
-    /// a program that picks single files causes little.
+    /// Chooses the directory entries after `inode` whose attributes are prefetched from S3 together
+    /// with its own. It takes as many entries as directly precede `inode` with known attributes, up
+    /// to `most`. So the prefetch doubles at each miss for a program that reads the directory in
+    /// order, and stays small for random access.
     pub fn due_after(&self, inode: InodeId, most: usize) -> FsResult<Vec<InodeId>> {
         let n = self.inode(inode)?;
         let dir = be(n.parent.0);
@@ -196,8 +205,9 @@ impl Reader<'_> {
         Ok(after.map(|(_, id)| id).filter(|id| self.lacks_attrs(*id)).collect())
     }
 
-    /// Key and etag for the HEAD that an inode's attributes need. `None`: they are known. For a
-    /// directory without a known marker: its marker's key and an empty etag.
+    /// Returns the S3 key and the expected etag for the HEAD request that completes an inode's
+    /// attributes. `None`: they are complete. For a directory without a known marker object,
+    /// returns the marker's key and an empty etag.
     pub fn attrs_source(&self, inode: InodeId) -> FsResult<Option<(String, String)>> {
         let n = self.inode(self.file_of(inode)?)?;
         if n.attrs_complete {
@@ -248,8 +258,8 @@ impl Reader<'_> {
             Some((t, i)) => after(&key(DIRTY_QUEUE_TABLE, &[&be_time(t), &be(i.0)])),
             None => vec![DIRTY_QUEUE_TABLE],
         };
-        // Inodes that became dirty later aren't read: there may be many, with many deleted records
-        // between them.
+        // End the scan at `older_than`: the rest of the queue may be long, and full of deleted
+        // records that are slow to skip.
         let end = match older_than.0.checked_add(1) {
             Some(t) => key(DIRTY_QUEUE_TABLE, &[&be_time(Time(t))]),
             None => prefix_end(&[DIRTY_QUEUE_TABLE]),
@@ -272,8 +282,9 @@ impl Reader<'_> {
         Ok(found)
     }
 
-    /// Inodes that wait for a flush, dirty since `older_than` or before, oldest first, after the
-    /// given entry (its `since` and `inode`). So inodes that fail don't block those behind them.
+    /// Returns up to `limit` inodes that wait for a flush and have been dirty since `older_than` or
+    /// before, oldest first. Starts after `after_entry` (an entry's `since` and `inode`), so that
+    /// inodes whose flush fails don't block the later ones.
     pub fn dirty_batch(
         &self,
         limit: usize,
@@ -283,8 +294,8 @@ impl Reader<'_> {
         self.scan_dirty_queue(older_than, after_entry, limit, |stage| stage == 0)
     }
 
-    /// Running flushes. A new leader aborts those in Sealing. Those in Flushing are settled by the
-    /// lookups of `key_work(.., in_flight: true)`.
+    /// Returns up to `limit` inodes whose flush is running. A new leader aborts those in `Sealing`,
+    /// and looks up the uploads of those in `Flushing` (see [`Self::key_work`]).
     pub fn flushes_in_progress(
         &self,
         limit: usize,
@@ -293,22 +304,23 @@ impl Reader<'_> {
         self.scan_dirty_queue(Time(i64::MAX), after_entry, limit, |stage| stage != 0)
     }
 
-    /// Dirty inodes of a subtree. `walk` comes from [`Reader::dirty_walk`], and [`Walk::is_done`]
-    /// shows its end. Each call visits up to `limit` entries.
+    /// Continues a traversal of a subtree by up to `limit` entries, and returns the dirty inodes
+    /// among them. `walk` comes from [`Reader::dirty_walk`], and [`Walk::is_done`] shows its end.
     pub fn dirty_under(&self, walk: &mut Walk, limit: usize) -> FsResult<Vec<DirtyInode>> {
         let mut dirty = Vec::new();
         for id in self.continue_walk(walk, limit)? {
             dirty.extend(self.dirty_inode(id)?);
             let file = self.file_of(id)?;
             if file != id {
-                // The file's own name is elsewhere.
+                // The entry is a hard link. Include the file that it links to, whose own name may
+                // be outside the subtree.
                 dirty.extend(self.dirty_inode(file)?);
             }
         }
         Ok(dirty)
     }
 
-    /// Further names of these files that are dirty.
+    /// Returns the dirty hard links of these files: links whose S3 objects must be copied again.
     pub fn dirty_links(&self, files: &[InodeId]) -> FsResult<Vec<InodeId>> {
         let mut dirty = Vec::new();
         for &file in files {
@@ -321,14 +333,16 @@ impl Reader<'_> {
         Ok(dirty)
     }
 
-    /// A walk for [`Reader::dirty_under`] and the inode itself if it is dirty.
+    /// Starts a traversal of the subtree below `inode`, for [`Reader::dirty_under`]. Also returns
+    /// the inode's own entry in the dirty queue, if it has one.
     pub fn dirty_walk(&self, inode: InodeId) -> FsResult<(Walk, Option<DirtyInode>)> {
         let n = self.inode(inode)?;
         let walk = if n.is_dir() { Walk::below(inode) } else { Walk(Vec::new()) };
         Ok((walk, self.dirty_inode(inode)?))
     }
 
-    /// All inodes below a directory (for evict and warm), walked as in [`Reader::dirty_under`].
+    /// Continues a traversal of a subtree by up to `limit` entries, and returns their inodes, with
+    /// hard links resolved. Used by `ebb evict` and `ebb warm`.
     pub fn inodes_under(&self, walk: &mut Walk, limit: usize) -> FsResult<Vec<InodeId>> {
         self.continue_walk(walk, limit)?.into_iter().map(|id| self.file_of(id)).collect()
     }
@@ -340,7 +354,8 @@ impl Reader<'_> {
         Ok(self.target_key(&n)?.as_ref() == Some(&b.key))
     }
 
-    /// The object to compare with S3. `None`: the inode is dirty, or has no object.
+    /// Returns the key and etag with which to check whether an inode's object has changed in S3.
+    /// `None`: the inode is dirty, or has no object at the key of its path.
     pub fn revalidation(&self, inode: InodeId) -> FsResult<Option<Revalidation>> {
         let n = self.inode(inode)?;
         let Some(b) = n.clean_object() else { return Ok(None) };
@@ -355,14 +370,16 @@ impl Reader<'_> {
         }))
     }
 
-    /// For how long clients may see an old object after another program has changed it, if a
-    /// directory above the inode sets that ([`OUTSIDE`](ebb_metaplane_protocol::xattr::OUTSIDE)).
+    /// Returns for how many milliseconds clients may still see an old object after another program
+    /// has changed it. `None` if no directory above the inode sets this
+    /// ([`OUTSIDE`](ebb_metaplane_protocol::xattr::OUTSIDE)).
     pub fn outside_ms(&self, inode: InodeId) -> FsResult<Option<u64>> {
         self.nearest_setting(inode, outside_ms_of)
     }
 
-    /// Whether the size and time in S3's listing are enough, if a directory above the inode says
-    /// so ([`LISTING_IS_ENOUGH`](ebb_metaplane_protocol::xattr::LISTING_IS_ENOUGH)).
+    /// Returns whether `stat` may use the size and time from S3's listing, without a HEAD request.
+    /// `None` if no directory above the inode sets this
+    /// ([`LISTING_IS_ENOUGH`](ebb_metaplane_protocol::xattr::LISTING_IS_ENOUGH)).
     pub fn listing_is_enough(&self, inode: InodeId) -> FsResult<Option<bool>> {
         self.nearest_setting(inode, listing_is_enough_of)
     }
@@ -374,7 +391,8 @@ impl Reader<'_> {
             && self.find_inode(inode)?.is_some_and(|n| n.has_key()))
     }
 
-    /// The setting of the nearest directory that has one, from the inode up to the root.
+    /// Searches from an inode up to the root directory, and returns the first setting that `of`
+    /// finds in a directory's extended attributes.
     fn nearest_setting<T>(
         &self,
         inode: InodeId,
@@ -383,7 +401,8 @@ impl Reader<'_> {
         let mut at = inode;
         loop {
             let Some(n) = self.find_inode(at)? else { return Ok(None) };
-            // Nearly no directory sets it: this saves reading a second record.
+            // Few directories have extended attributes, so test the inode's flag before reading
+            // their record.
             if n.is_dir()
                 && n.has_xattrs()
                 && let Some(value) = of(&self.xattrs(&n)?)
@@ -404,9 +423,9 @@ impl Reader<'_> {
         Ok(owner && n.mtime == attrs.mtime && self.xattrs(&n)? == attrs.more.xattrs())
     }
 
-    /// Whether a listing that began at `begun` contradicts the state of a clean inode: it shows
-    /// another etag, or no object (`None`). Reads only one record, since directories may have
-    /// millions of entries.
+    /// Whether an S3 listing that began at `begun` contradicts a clean inode: `listed` has another
+    /// etag, was written later, or is `None`. Reads only one record in the usual case, since
+    /// directories may have millions of entries.
     pub fn is_contradicted(
         &self,
         inode: InodeId,
@@ -417,7 +436,8 @@ impl Reader<'_> {
         let Some(known) = n.clean_object().filter(|_| n.validated < begun) else {
             return Ok(false);
         };
-        // The same bytes may have been written again since, with other attributes.
+        // An equal etag isn't enough: the same bytes may have been rewritten with other attributes
+        // since the last comparison.
         let is_known = |(l, written): (&IngestObject, Time)| {
             l.key != known.key || (l.etag == known.etag && written <= n.validated)
         };
@@ -427,8 +447,8 @@ impl Reader<'_> {
         Ok(self.target_key(&n)?.as_ref() == Some(&known.key))
     }
 
-    /// Inodes by the keys of their objects, from `from` up to `end` (excluded), in the order of
-    /// keys.
+    /// Returns up to `limit` S3 keys from `from` up to `end` (exclusive), in order, each with the
+    /// inode that owns its object.
     pub fn stored_at(
         &self,
         from: &str,
@@ -449,12 +469,13 @@ impl Reader<'_> {
             .collect()
     }
 
-    /// Counts of the work that commands left for the leader's loops.
+    /// Counts the background work that applied commands have left for the leader.
     pub fn pending_work(&self) -> FsResult<PendingWork> {
         Ok(PendingWork {
             pending_keys: self.counter(Counter::PendingKeys)?,
             notices: self.counter(Counter::Notices)?,
-            // One loop of the leader does all three kinds of work.
+            // Directory renames, corrections of volume ids and the removal of jobs share one count,
+            // because one loop of the leader does all three.
             moves: self.counter(Counter::Moves)?
                 + u64::from(self.is_stamping()?)
                 + u64::from(self.has_job_steps(self.clock()?)?),
@@ -463,7 +484,7 @@ impl Reader<'_> {
         })
     }
 
-    /// Counts for the status.
+    /// Collects the counts and settings that `ebb status` shows.
     pub fn counts(&self) -> FsResult<MachineCounts> {
         let oldest = self.scan_prefix(&[DIRTY_QUEUE_TABLE], None, 1);
         Ok(MachineCounts {

@@ -1,5 +1,6 @@
-//! Conflicts (PROTOCOL §9): an object of another program keeps the name. The local inode becomes
-//! `name.conflict-<id>` in the same command. Nothing is lost or overwritten.
+//! Conflicts between a local file and an object that another program wrote at the same S3 key
+//! (PROTOCOL §9). The other program's object keeps the name, and the same command renames the local
+//! file to `name.conflict-<id>`. Nothing is lost or overwritten.
 
 use crate::limits::KEY_BYTES_MAX;
 use crate::state::tables::Ctx;
@@ -8,19 +9,22 @@ use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::flush::{ForeignObject, IngestAttrs, IngestObject, More};
 use ebb_metaplane_protocol::{FileKind, FsResult};
 
-/// Room in a key for `/<offset>-<length>` (R36).
+/// Bytes that a conflict name leaves free in its S3 key, for the suffix `/<offset>-<length>`. The
+/// suffix is added if only the file's dirty ranges can be saved, as separate objects (R36).
 const RANGE_SUFFIX_BYTES_MAX: usize = 32;
 
 impl Ctx<'_> {
-    /// Handles a foreign `object` that the flush of `id` found at `s3_key`.
+    /// Handles another program's `object` that the flush of inode `id` found at `s3_key`: the inode
+    /// gets a conflict name, and the object gets the original name.
     pub(crate) fn resolve_key_conflict(
         &mut self,
         id: InodeId,
         s3_key: &str,
         object: &ForeignObject,
     ) -> FsResult<()> {
-        // Our object at this key was overwritten. If it was the inode's base, reads of clean ranges
-        // now return EIO (I4), and a flush can store the file only if all of it is dirty.
+        // The other program has overwritten our object at this key. If the file's clean bytes were
+        // in that object, reading them now returns EIO (I4), and a flush can upload the file only
+        // if all its bytes are dirty.
         self.clear_key_owner(s3_key, id)?;
         let n = self.read().inode(id)?;
         if self.read().target_key(&n)?.as_deref() == Some(s3_key) {
@@ -46,7 +50,8 @@ impl Ctx<'_> {
         self.touch_dir(parent, 0)
     }
 
-    /// A free name derived from `name`, short enough for a name and a key.
+    /// Returns an unused name of the form `name.conflict-<id>` in `dir`. Shortens `name` if the
+    /// result would exceed the length limit of a file name or of an S3 key.
     pub(crate) fn conflict_name(
         &self,
         dir: InodeId,
@@ -73,8 +78,9 @@ impl Ctx<'_> {
         unreachable!("a directory holds fewer names than there are suffixes")
     }
 
-    /// Adds a foreign object under its name, unless that name is in use. Directories on its path
-    /// that were renamed or removed meanwhile are made again: a foreign object is never hidden.
+    /// Creates a file for an object that another program wrote, unless the object's name is in use.
+    /// Directories on the object's path that were renamed or removed meanwhile are created again,
+    /// so that the object is never hidden.
     pub(crate) fn import_foreign_object(
         &mut self,
         s3_key: &str,
@@ -110,7 +116,7 @@ impl Ctx<'_> {
         self.touch_dir(parent, 0)
     }
 
-    /// Makes a directory on the path of a foreign object.
+    /// Creates a missing directory on the path of an object that another program wrote.
     fn recreate_directory(
         &mut self,
         parent: InodeId,

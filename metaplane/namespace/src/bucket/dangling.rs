@@ -1,20 +1,25 @@
-//! Requests that were given up but may still land (PROTOCOL R32, R33).
+//! S3 requests whose reply was lost, and that S3 may still execute (PROTOCOL R32, R33). They are
+//! called *dangling*.
 //!
-//! A request whose reply was lost, and that a lookup didn't find, may still land as long as its
-//! signature is valid. Its condition protects later objects, but conditions recur: a key is absent
-//! again after a delete, and equal content has an equal etag. So while a request may land:
+//! If a lookup doesn't find the effect of such a request, the leader gives up on it. But S3 may
+//! still execute the request until its signature expires. The request's precondition usually
+//! protects later objects, but a precondition can become true again: a key is absent again after a
+//! delete, and equal content has an equal etag. So while a key has dangling requests:
 //!
-//! - No delete begins if a lost If-None-Match may land: the deleted file would be back.
-//! - No store begins that would bring back the etag of a lost If-Match: the lost delete, or the
-//!   lost older content, would land on it. The store uses another *form* instead, because objects
-//!   of a multipart upload have other etags than those of a PUT (R79). Where neither form is safe,
-//!   the store waits. Where the etag can't be known before, and no clean byte is at stake, the
-//!   store begins. If its etag turns out to be that one, it is credited only after the time is
-//!   over.
+//! No delete begins if a dangling request has If-None-Match, because that request would bring the
+//! deleted file back.
 //!
-//! All other requests proceed. When the time is over, the key gets a final check
-//! ([`Mutation::FinalCheck`]). An object that landed unnoticed is overwritten or deleted like any
-//! object of ours. A key with [`DANGLING_PER_KEY_MAX`] such requests starts nothing more.
+//! No upload begins that would produce the etag in a dangling If-Match, because the dangling
+//! request would then delete or overwrite the new object. The upload uses another [`UploadForm`]
+//! instead: a multipart upload has another etag than a PUT of the same bytes (R79). If neither form
+//! is safe, the upload waits. If the etag can't be known in advance, and no clean byte is at risk,
+//! the upload begins. If it then gets that very etag, the file stays dirty until the dangling
+//! request has expired.
+//!
+//! All other requests proceed. After the expiry, the key gets a final check
+//! ([`Mutation::FinalCheck`]). An object that a dangling request has created is overwritten or
+//! deleted like any other object of this cluster. A key with [`DANGLING_PER_KEY_MAX`] dangling
+//! requests starts no further request.
 
 use crate::Reader;
 use crate::bucket::key_state::{ExpectedObject, KeyState, Mutation};
@@ -27,42 +32,49 @@ use ebb_metaplane_protocol::flush::LeftOver;
 use ebb_metaplane_protocol::{FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Requests that can land only while `condition` holds.
+/// S3 requests for one key whose replies were lost, and that have the same precondition. S3 may
+/// still execute them while `condition` holds.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct DanglingRequests {
     condition: ExpectedObject,
-    /// Length of the object that the condition names, where known.
+    /// Size in bytes of the object whose etag is in `condition`, if known.
     length: Option<u64>,
-    /// Nonce and effect of each request.
+    /// The nonce of each request, and the change that the request would make in S3.
     requests: Vec<(u128, Mutation)>,
-    /// When the last of their signatures ends.
+    /// The time when the last of the requests' signatures expires. After that, S3 executes none of
+    /// them.
     until: Time,
 }
 
-/// A store that is about to begin.
+/// An upload to S3 that is about to begin, as needed to check it against earlier requests that S3
+/// may still execute.
 pub(crate) struct PlannedUpload<'a> {
     pub(crate) what: &'a Mutation,
     pub(crate) length: u64,
-    /// Etag of the object that it copies: its own object will have the same.
+    /// If the upload is a server-side copy: the etag of the source object, which the new object
+    /// will have, too.
     pub(crate) copied_etag: Option<&'a str>,
-    /// The object at this key whose clean bytes go into the store.
+    /// The inode and the etag of the existing object at the same key, if the upload includes clean
+    /// bytes from that object.
     pub(crate) base: Option<(InodeId, &'a str)>,
 }
 
 /// How an object is sent to S3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UploadForm {
-    /// The best upload method for its size.
+    /// The upload method that suits the object's size.
     Usual,
-    /// As a multipart upload, even if of one part.
+    /// As a multipart upload, even if the object has only one part.
     Parts,
 }
 
-/// Flag in a store's `meta_version`: it used a multipart upload.
+/// This bit of `meta_version` in a [`Mutation::Store`] is set if the object is sent as a multipart
+/// upload.
 const MULTIPART_FLAG: u64 = 1 << 63;
 
 impl Mutation {
-    /// Adds the form to a remembered store: the same bytes in another form have another etag.
+    /// Records in an upload's description whether it is a multipart upload. That matters because
+    /// the same bytes get another etag in a multipart upload than in a PUT.
     pub(crate) fn with_upload_form(mut self, form: UploadForm) -> Self {
         if let (Self::Store { meta_version, .. }, UploadForm::Parts) = (&mut self, form) {
             *meta_version |= MULTIPART_FLAG;
@@ -77,10 +89,12 @@ fn is_multipart_etag(etag: &str) -> bool {
 }
 
 impl DanglingRequests {
-    /// Whether one of the requests could overwrite the result of a store.
+    /// Whether one of these lost requests could overwrite or delete the object that the planned
+    /// upload `store` would create.
     fn may_overwrite(&self, store: &PlannedUpload<'_>, form: UploadForm) -> bool {
         let ExpectedObject::Etag(etag) = &self.condition else { return false };
-        // The same bytes and attributes in the same form do no harm.
+        // If every lost request uploads the same bytes and attributes by the same method as the
+        // planned upload, executing it late changes nothing.
         let same = store.what.clone().with_upload_form(form);
         if self.requests.iter().all(|(_, what)| *what == same) {
             return false;
@@ -96,15 +110,16 @@ impl DanglingRequests {
             return true;
         }
         let Some((inode, base)) = store.base else { return false };
-        // A store over the very object that the condition names is safe if all lost requests are
-        // stores of this file: they were made from the same base, and so have all its clean bytes.
+        // Overwriting the very object that the lost requests expect is safe if they are all uploads
+        // of this file. They were built from that same object, so they contain all its clean bytes.
         let own = |what: &Mutation| matches!(what, Mutation::Store { inode: i, .. } if *i == inode);
         !(base == etag && self.requests.iter().all(|(_, what)| own(what)))
     }
 }
 
 impl KeyState {
-    /// Remembers an attempt that is given up. Its condition was the present `expected`.
+    /// Remembers a request that the leader has given up on, but that S3 may still execute before
+    /// `until`. The request's precondition was the key's current `expected`.
     pub(crate) fn add_dangling_request(
         &mut self,
         nonce: u128,
@@ -128,12 +143,13 @@ impl KeyState {
         }
     }
 
-    /// Forgets requests whose time is over.
+    /// Forgets the lost requests whose signatures have expired, which S3 can no longer execute.
     pub(crate) fn drop_expired_requests(&mut self, now: Time) {
         self.dangling.retain(|d| d.until > now);
     }
 
-    /// Removes a request whose object was found, as it can't land again. Returns its effect.
+    /// Removes the lost request with this nonce, because its object was found in S3, and returns
+    /// the change that the request made.
     fn take_landed_request(&mut self, nonce: u128) -> Option<Mutation> {
         let mut found = None;
         for d in &mut self.dangling {
@@ -145,32 +161,37 @@ impl KeyState {
         found
     }
 
-    /// Whether a final check is due, because a request has expired.
+    /// Whether a lost request for this key has expired. The key then needs a final check, to see if
+    /// S3 executed the request.
     pub(crate) fn has_expired_request(&self, now: Time) -> bool {
         self.dangling.iter().any(|d| d.until <= now)
     }
 
-    /// When the last of the requests expires.
+    /// The time when the last lost request for this key expires; `None` if there is no such
+    /// request.
     pub(crate) fn last_request_expires_at(&self) -> Option<Time> {
         self.dangling.iter().map(|d| d.until).max()
     }
 
-    /// Whether the key has its maximum of requests. Expired requests count until the final check,
-    /// because they may have landed.
+    /// Whether the key has the maximum number of lost requests. Expired requests count until the
+    /// key's final check, because S3 may have executed them.
     fn has_max_dangling_requests(&self) -> bool {
         self.dangling.iter().map(|d| d.requests.len()).sum::<usize>() >= DANGLING_PER_KEY_MAX
     }
 
-    /// The form that a store may use; `None`: it must wait.
+    /// Chooses an upload method whose object no lost request can overwrite. `None`: no method is
+    /// safe, and the upload must wait.
     pub(crate) fn safe_upload_form(&self, store: &PlannedUpload<'_>) -> Option<UploadForm> {
         let forms: &[UploadForm] = match store.copied_etag {
-            // The same bytes keep their etag: readers see no change, however late it lands.
+            // A copy uses the upload method of its source, and so keeps the etag. Readers then see
+            // no change, however late S3 executes the copy.
             Some(known) if is_multipart_etag(known) => &[UploadForm::Parts],
             Some(_) => &[UploadForm::Usual],
             None if (1..=STRIPE_BYTES).contains(&store.length) => {
                 &[UploadForm::Usual, UploadForm::Parts]
             }
-            // Empty objects have only one etag, and longer files are multipart uploads anyway.
+            // There is no choice here: all empty objects have the same etag, and files longer than
+            // a stripe are always multipart uploads.
             None => &[UploadForm::Usual],
         };
         let is_hit = |form| self.dangling.iter().any(|d| d.may_overwrite(store, form));
@@ -181,14 +202,15 @@ impl KeyState {
             .find(|form| !is_hit(*form))
     }
 
-    /// Whether a delete must wait.
+    /// Whether deleting the key's object must wait: a lost If-None-Match upload could recreate the
+    /// object, or the key has too many lost requests.
     pub(crate) fn must_delay_delete(&self) -> bool {
         self.has_max_dangling_requests()
             || self.dangling.iter().any(|d| d.condition == ExpectedObject::Absent)
     }
 
-    /// Whether a lost request may still overwrite or delete the object of `store`, because its
-    /// condition names an older object with the same etag.
+    /// Whether a lost request may still overwrite or delete the object that the upload `store` has
+    /// created, because the request's If-Match names an older object with the same etag.
     pub(crate) fn may_be_overwritten(&self, store: &Mutation, etag: &str) -> bool {
         self.dangling.iter().any(|d| {
             matches!(&d.condition, ExpectedObject::Etag(e) if e == etag)
@@ -198,7 +220,8 @@ impl KeyState {
 }
 
 impl Reader<'_> {
-    /// Keys with requests that may still land, and until when; at most `limit`. For status.
+    /// Returns up to `limit` S3 keys with lost requests that S3 may still execute, each with the
+    /// time when its last request expires. Used for the cluster's status.
     pub fn dangling_keys(&self, limit: usize) -> FsResult<Vec<(String, Time)>> {
         self.dangling_keys_matching(limit, |_| true)
     }
@@ -238,7 +261,8 @@ impl Reader<'_> {
         Ok(found)
     }
 
-    /// Whether `nonce` is that of a given-up request: then its object at the key landed late.
+    /// Whether `nonce` belongs to a request for this S3 key that the leader has given up on. An
+    /// object with that nonce shows that S3 executed the request late.
     pub fn is_given_up(&self, s3_key: &str, nonce: u128) -> FsResult<bool> {
         let state = self.key_state(s3_key)?;
         Ok(state.is_some_and(|k| {
@@ -248,10 +272,12 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    /// Records an object of ours that landed late: the next mutation of the key expects its etag.
-    /// If the object has replaced the base of its own file, it becomes the new base. That is safe,
-    /// because the object was made from the old base, and what was dirty then is still dirty on the
-    /// nodes. The file doesn't become clean.
+    /// Records an object that one of our lost requests has created late, so that the next request
+    /// for the key expects that object's etag.
+    ///
+    /// If the object has replaced the backing object of its own file, it becomes the new backing
+    /// object. That is safe, because it was built from the old one, and the data that was dirty
+    /// then is still dirty on the data nodes. The file doesn't become clean.
     pub(crate) fn record_late_object(&mut self, s3_key: &str, found: &LeftOver) -> FsResult<()> {
         let mut state = self.read().key_state_or_owner(s3_key)?;
         let what = state.take_landed_request(found.nonce);
@@ -270,14 +296,15 @@ impl Ctx<'_> {
             length: found.length,
             limit: b.valid_bytes().min(found.length),
         });
-        // The objects of the file's other names stay. Together with the dirty data, they still give
-        // the same content.
+        // The objects of the file's hard links needn't be copied again: together with the dirty
+        // data, they still give the same content.
         self.save(n)?;
         self.put_key(s3_key, &state)
     }
 }
 
-/// The object at `target`, if its clean bytes go into a store there.
+/// Returns the inode's id and the etag of its backing object, if that object is at the key `target`
+/// and has bytes that the file still uses.
 pub(crate) fn base_at<'a>(n: &'a Inode, target: &str) -> Option<(InodeId, &'a str)> {
     let b = n.layout.backing.as_ref().filter(|b| b.key == target && b.valid_bytes() > 0)?;
     Some((n.id, b.etag.as_str()))

@@ -19,8 +19,8 @@ use ebb_metaplane_protocol::flush::{Adopt, ForeignObject, IngestAttrs, IngestEnt
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
-/// Maximum number of remembered deletes that are read for one directory of a listing. If there are
-/// more, the directory may only be added by a later listing.
+/// Maximum number of tombstones (records of deleted keys) that are scanned before a directory from
+/// an S3 listing is added. If there are more, only a later listing can add the directory.
 const TOMBSTONES_SCANNED_MAX: usize = 1_000;
 
 impl Ctx<'_> {
@@ -95,7 +95,9 @@ impl Ctx<'_> {
                 }
                 return self.ingest_existing(existing, object, &e.attrs);
             }
-            // Other programs deleted everything below the directory, and made a file of its name.
+            // Other programs have deleted all objects below the directory, and created an object
+            // with the directory's name. Remove the empty directory, so that the file can take its
+            // place.
             self.delete_entry(dir, &e.name);
             self.touch_dir_without_dirtying(dir, -1)?;
             self.drop_name(existing, None)?;
@@ -110,7 +112,8 @@ impl Ctx<'_> {
         }
     }
 
-    /// Handles an entry whose name exists: only unknown attributes may still change.
+    /// Handles an entry of an S3 listing whose name already exists in the namespace: only fills in
+    /// attributes that are still unknown.
     fn ingest_existing(
         &mut self,
         id: InodeId,
@@ -123,7 +126,8 @@ impl Ctx<'_> {
         }
     }
 
-    /// Whether the object of a listing (or any object below a directory's key) is or was ours.
+    /// Whether this cluster owns the object at a listed key (for a directory: any object below it),
+    /// or has deleted that object since the listing began. Such a key must not be imported.
     fn is_own_key(&self, s3_key: &str, is_dir: bool, listed_at: u64) -> FsResult<bool> {
         let r = self.read();
         let ours = r.owner_of(s3_key)?.is_some()
@@ -133,14 +137,15 @@ impl Ctx<'_> {
             return Ok(ours);
         }
         let below = |table| key(table, &[s3_key.as_bytes()]);
-        // A key has a record while it has an object of ours, or may still get one.
+        // An S3 key is in one of these two tables while it has an object of this cluster, or may
+        // still get one.
         Ok(r.any_with_prefix(&below(KEY_OWNER_TABLE))
             || r.any_with_prefix(&below(KEY_STATE_TABLE))
             || self.has_delete_below_since(s3_key, listed_at)?)
     }
 
-    /// Whether an object of ours below a prefix was deleted after `listed_at`; also true if that
-    /// can't be known.
+    /// Whether this cluster has deleted an object below `prefix` after the command with the
+    /// sequence number `listed_at`. Also true if there are too many deletes to tell.
     fn has_delete_below_since(&self, prefix: &str, listed_at: u64) -> FsResult<bool> {
         let r = self.read();
         let tombstones = r.scan_prefix(
@@ -156,7 +161,8 @@ impl Ctx<'_> {
         if tombstones.len() < TOMBSTONES_SCANNED_MAX {
             return Ok(false);
         }
-        // There are more: check all deletes since then, of any key.
+        // The prefix has too many tombstones to read. Instead, scan the deletes of all keys since
+        // the listing began.
         let from = key(TOMBSTONE_AGE_TABLE, &[&be(listed_at + 1)]);
         let since = r.scan_prefix(&[TOMBSTONE_AGE_TABLE], Some(&from), TOMBSTONES_SCANNED_MAX);
         let here =
@@ -164,7 +170,8 @@ impl Ctx<'_> {
         Ok(since.len() == TOMBSTONES_SCANNED_MAX || since.iter().any(|(k, _)| here(k)))
     }
 
-    /// Makes a clean inode for an object that is in S3.
+    /// Creates a clean inode, with its directory entry, for an object or a prefix that was found in
+    /// S3.
     pub(crate) fn create_inode_from_s3(
         &mut self,
         parent: InodeId,
@@ -196,8 +203,8 @@ impl Ctx<'_> {
         self.save(LoadedInode::created(n))?;
         if let Some(o) = object {
             self.set_owner(&o.key, id);
-            // The etag now follows from the owner's inode, so bring the key's old record in line
-            // with it.
+            // The owner table now implies the key's etag. If the key still has a state record,
+            // update its expected etag to match.
             if let Some(k) = self.read().key_state(&o.key)? {
                 self.put_key(
                     &o.key,
@@ -217,8 +224,9 @@ impl Ctx<'_> {
         Ok(id)
     }
 
-    /// Sets the attributes of an inode known only from a LIST, from a HEAD of the same object. An
-    /// empty etag stands for a directory without a marker.
+    /// Completes the attributes of an inode that is known only from an S3 listing, with the result
+    /// of a HEAD request for the same object. An empty `etag` means a directory without a marker
+    /// object.
     pub(crate) fn set_attrs_from_head(
         &mut self,
         id: InodeId,
@@ -234,7 +242,8 @@ impl Ctx<'_> {
         if n.attrs_complete || !attrs.complete || !same {
             return Ok(());
         }
-        // A LIST can't tell a symbolic link or a special file from a file.
+        // A listing shows symbolic links and special files as regular files, so the HEAD may
+        // correct the inode's kind.
         let kind_fits = n.kind == attrs.kind
             || (n.is_file() && attrs.kind.is_inline() && attrs.more.target().is_some());
         if !kind_fits {
@@ -261,9 +270,11 @@ impl Ctx<'_> {
         }
     }
 
-    /// Takes over an outside change, and returns whether it did. The inode must be in the state
-    /// that the leader saw, and have no new bytes: it is clean, or only its name or attributes are
-    /// dirty, which then stay dirty.
+    /// Applies to an inode a change that another program has made to its object in S3. Returns
+    /// whether the change was applied.
+    ///
+    /// The inode must still be in the state that the leader saw, and have no dirty data. A changed
+    /// name or changed attributes are allowed, and stay dirty.
     pub(crate) fn apply_outside_change(&mut self, a: &Adopt) -> FsResult<bool> {
         let Some(mut n) = self.read().find_inode(a.inode)? else { return Ok(false) };
         let Some(backing) = n.layout.backing.clone() else { return Ok(false) };
@@ -286,7 +297,8 @@ impl Ctx<'_> {
         }
         match &a.object {
             Some(o) if o.etag == backing.etag => {
-                // The same bytes, written again with other attributes.
+                // The etag is unchanged, but the other program may have rewritten the object with
+                // other attributes.
                 let again = n.phase == Phase::Clean && n.attrs_complete && !n.has_links();
                 if again && n.kind == o.attrs.kind {
                     self.set_attrs(&mut n, &o.attrs);
@@ -306,8 +318,8 @@ impl Ctx<'_> {
                     limit: o.size,
                 });
                 n.etag = Etag::of_object(&o.etag);
-                // Late reports from writers of the old lineage don't apply to the new object, and
-                // all their grants end.
+                // End all grants for the old content, and keep late size reports of its writers
+                // from growing the new content.
                 n.clip_all_at(o.size);
                 n.generation = n.generation.next();
                 n.sealed_up_to = n.generation;
@@ -344,7 +356,8 @@ impl Ctx<'_> {
             None => {
                 let (parent, name) = (n.parent, n.name.clone());
                 if !n.has_links() {
-                    // The inode stays while it is open, but its object is gone.
+                    // The inode stays while it is open, but its object was deleted. The new lineage
+                    // makes its open handles stale.
                     n.base_lost = true;
                     n.layout.lineage = Lineage(n.layout.lineage.0 + 1);
                 }
@@ -361,8 +374,9 @@ impl Ctx<'_> {
 }
 
 impl Ctx<'_> {
-    /// Compares another name of a file with its object in S3. If another program wrote the object,
-    /// the name becomes a new file with it. If the object is gone, the name goes, too.
+    /// Applies another program's change to the S3 object of a hard link. If the object was
+    /// overwritten, the link's name becomes a separate file with the new object. If the object was
+    /// deleted, the name is removed.
     fn adopt_hard_link_change(
         &mut self,
         link: LoadedInode,
@@ -382,8 +396,8 @@ impl Ctx<'_> {
         object.map_or(Ok(()), |o| self.import_foreign_object(&backing.key, o))
     }
 
-    /// A directory without a marker exists only because of the objects below it. It inherits its
-    /// parent's policy, as one that is made here.
+    /// Gives a directory that has no marker object (`is_bare`) the replication policy of its
+    /// parent, as mkdir would. Without a marker, S3 stores no attributes for the directory.
     fn inherit_parent_policy(&mut self, n: &mut Inode, is_bare: bool) -> FsResult<()> {
         if n.is_dir() && is_bare {
             let inherited = self.read().inherited_xattrs(n.parent)?;
@@ -392,7 +406,7 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Sets attributes from a HEAD, extended ones included.
+    /// Sets an inode's attributes, including the extended ones, from its object's metadata in S3.
     fn set_attrs(&mut self, n: &mut Inode, attrs: &IngestAttrs) {
         self.put_xattrs(n, attrs.more.xattrs());
         set_attrs(n, attrs, self.now);
@@ -405,7 +419,7 @@ fn set_attrs(n: &mut Inode, attrs: &IngestAttrs, now: Time) {
     n.gid = attrs.gid;
     n.mtime = attrs.mtime;
     n.atime = attrs.mtime;
-    // The mtime may be in the future; the last change can't be.
+    // An object's mtime may be in the future, but the ctime must not be.
     n.ctime = attrs.mtime.min(now);
     n.attrs_complete = attrs.complete;
     n.set_foreign(attrs.foreign);

@@ -25,7 +25,8 @@ use ebb_metaplane_protocol::flush::{
 use ebb_metaplane_protocol::{FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// The object that we know to be at a key.
+/// The object that this cluster expects at an S3 key. It becomes the precondition of the next
+/// request for that key.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) enum ExpectedObject {
     Absent,
@@ -41,20 +42,21 @@ impl ExpectedObject {
     }
 }
 
-/// A mutation in flight.
+/// An S3 request for one key that is logged, and whose result is not recorded yet.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Attempt {
     pub(crate) nonce: u128,
     pub(crate) what: Mutation,
-    /// The outcome is in doubt even after a lookup, so the lookup must be repeated.
+    /// The leader doesn't know whether S3 executed the request, and must look the key up (again).
     pub(crate) ambiguous: bool,
-    /// The reply was lost: how long the request may still land after it is given up.
+    /// If the reply was lost: for how many nanoseconds S3 may still execute the request after the
+    /// leader gives up on it. Otherwise 0.
     pub(crate) valid_ns: i64,
-    /// How a store is sent. S3 servers differ in which conditions they support for each kind of
-    /// request.
+    /// The upload method, if the request is an upload. S3 servers differ in which preconditions
+    /// they support for each method.
     pub(crate) method: Option<UploadMethod>,
-    /// A short-lived PUT: it lands within [`SHORT_LIVED_PUT_LANDS_MS`] or never, whatever its
-    /// sender does.
+    /// The request is a PUT with a short-lived signature: S3 executes it within
+    /// [`SHORT_LIVED_PUT_LANDS_MS`] or never, whatever its sender does.
     pub(crate) is_short_lived: bool,
 }
 
@@ -64,34 +66,37 @@ impl Attempt {
     }
 }
 
-/// The effect of a mutation.
+/// The change that an S3 request makes at its key.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) enum Mutation {
     Store {
         inode: InodeId,
         generation: Generation,
         length: u64,
-        /// Version of the attributes; the highest bit stands for a multipart upload (R79).
+        /// The version of the uploaded attributes. The highest bit is set for a multipart upload
+        /// (R79).
         meta_version: u64,
     },
     Delete,
-    /// No change: the final check of the key, after requests that were given up have expired (R32).
+    /// Changes nothing: looks the key up after its lost requests have expired, to see whether S3
+    /// executed one of them (R32).
     FinalCheck,
 }
 
-/// The state of a key.
+/// The state of one S3 key: the expected object, and the requests that are in flight, due, or lost.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct KeyState {
     pub(crate) expected: ExpectedObject,
     pub(crate) attempt: Option<Attempt>,
-    /// Whether a delete is due.
+    /// Whether the object at the key must be deleted.
     pub(crate) delete: bool,
-    /// Requests that were given up and may still land (R33).
+    /// Requests for the key whose replies were lost, and that S3 may still execute (R33).
     pub(crate) dangling: Vec<DanglingRequests>,
 }
 
 impl KeyState {
-    /// Whether the key needs work beside a flush in flight.
+    /// Whether the leader has work for this S3 key other than a normally running upload: a delete,
+    /// a lookup, or a final check of lost requests.
     pub(crate) fn is_pending(&self) -> bool {
         self.delete
             || !self.dangling.is_empty()
@@ -110,7 +115,7 @@ impl Reader<'_> {
         }
     }
 
-    /// The inode whose object is at the key.
+    /// Returns the inode whose backing object is at this S3 key.
     pub fn owner_of(&self, s3_key: &str) -> FsResult<Option<InodeId>> {
         match self.0.get(&key(KEY_OWNER_TABLE, &[s3_key.as_bytes()])) {
             None => Ok(None),
@@ -118,7 +123,8 @@ impl Reader<'_> {
         }
     }
 
-    /// The state of a key, from its record or from its owner.
+    /// Returns the state of an S3 key. If the key has no state record, the state is derived from
+    /// the inode that owns the key's object.
     pub(crate) fn key_state_or_owner(&self, s3_key: &str) -> FsResult<KeyState> {
         if let Some(k) = self.key_state(s3_key)? {
             return Ok(k);
@@ -137,13 +143,14 @@ impl Reader<'_> {
         Ok(backing.map_or(ExpectedObject::Absent, |b| ExpectedObject::Etag(b.etag)))
     }
 
-    /// Keys that need work, after `after_key` in key order: deletes to begin and requests to look
-    /// up. `in_flight` adds requests whose leader may still be at work: for a new leader, once.
+    /// Returns up to `limit` S3 keys after `after_key` for which the leader has work: deletes to
+    /// begin, requests with an unknown result to look up, and final checks. With `in_flight`, all
+    /// requests in flight are looked up, too; a new leader does that once.
     ///
-    /// A delete goes through `KeyBegin` with a fresh nonce. A lookup goes straight to `KeyDone`,
-    /// under the nonce that it got. A lookup without an inode is that of a delete. It reports
-    /// `Deleted` if nothing is there, `Failed` for the etag of the condition, else `Foreign`. A
-    /// final check (R32) goes through `FinalCheckBegin`.
+    /// A delete begins with `KeyBegin` and a fresh nonce. The result of a lookup goes straight to
+    /// `KeyDone`, under the request's own nonce. A lookup without an inode is that of a delete: it
+    /// reports `Deleted` if the key is absent, `Failed` if the expected etag is still there, and
+    /// otherwise `Foreign`. A final check (R32) begins with `FinalCheckBegin`.
     pub fn key_work(
         &self,
         after_key: Option<&str>,
@@ -153,7 +160,8 @@ impl Reader<'_> {
     ) -> FsResult<Vec<KeyWork>> {
         let mut work = Vec::new();
         if !in_flight && self.counter(Counter::PendingKeys)? == 0 {
-            // The usual case: the only records belong to running flushes, of which there are many.
+            // Skip the scan in the usual case: the table then has only the many records of running
+            // flushes, which need no work.
             return Ok(work);
         }
         let mut from = after_key
@@ -190,8 +198,8 @@ impl Reader<'_> {
         Ok(work)
     }
 
-    /// Keys whose object must still be deleted, after `after_key` in key order. A lost request may
-    /// delay the delete (R33).
+    /// Returns up to `limit` S3 keys after `after_key` whose objects must still be deleted. That
+    /// includes deletes that wait for a lost request to expire (R33).
     pub fn deletes_due(&self, after_key: Option<&str>, limit: usize) -> FsResult<Vec<String>> {
         let mut due = Vec::new();
         let mut from = after_key
@@ -215,13 +223,15 @@ impl Reader<'_> {
         Ok(self.key_state(s3_key)?.is_some_and(|state| state.delete))
     }
 
-    /// Whether a logged request may be sent: no leader has given it up.
+    /// Whether the S3 request with this nonce may still be sent: it is the key's current request,
+    /// and no leader has marked its result as unknown.
     pub fn is_in_flight(&self, s3_key: &str, nonce: u128) -> FsResult<bool> {
         let attempt = self.key_state(s3_key)?.and_then(|state| state.attempt);
         Ok(attempt.is_some_and(|a| a.nonce == nonce && !a.ambiguous))
     }
 
-    /// Sequence of the last delete of a key, while remembered.
+    /// Returns the sequence number of the command that recorded the last delete of an S3 key, if
+    /// that delete is still remembered.
     pub(crate) fn tombstone(&self, s3_key: &str) -> FsResult<Option<u64>> {
         match self.0.get(&key(TOMBSTONE_TABLE, &[s3_key.as_bytes()])) {
             None => Ok(None),
@@ -231,7 +241,8 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    /// Saves a key's state, or deletes its record if the state follows from the owner.
+    /// Saves the state of an S3 key. If the owner table already implies that state, deletes the
+    /// key's record instead.
     pub(crate) fn put_key(&mut self, s3_key: &str, state: &KeyState) -> FsResult<()> {
         let was = self.read().key_state(s3_key)?.is_some_and(|k| k.is_pending());
         let k = key(KEY_STATE_TABLE, &[s3_key.as_bytes()]);
@@ -249,8 +260,9 @@ impl Ctx<'_> {
         self.kv.put(&key(KEY_OWNER_TABLE, &[s3_key.as_bytes()]), &be(inode.0));
     }
 
-    /// Ends an inode's ownership of a key. The object is deleted, unless another inode has the
-    /// name, whose store then uses the etag as its condition.
+    /// Ends an inode's ownership of the object at an S3 key, and schedules the object's delete. If
+    /// another inode's path now has that key, the object stays, and that inode's upload overwrites
+    /// it.
     pub(crate) fn release_key(&mut self, s3_key: &str, owner: InodeId) -> FsResult<()> {
         if self.read().owner_of(s3_key)? != Some(owner) {
             return self.release_object_in_other_shard(s3_key, owner);
@@ -261,7 +273,7 @@ impl Ctx<'_> {
         self.update_delete_decision(s3_key)
     }
 
-    /// Ends the ownership of a key whose object is already gone.
+    /// Ends an inode's ownership of an S3 key, without scheduling a delete of the object.
     pub(crate) fn clear_key_owner(&mut self, s3_key: &str, owner: InodeId) -> FsResult<()> {
         if self.read().owner_of(s3_key)? != Some(owner) {
             return self.release_object_in_other_shard(s3_key, owner);
@@ -270,11 +282,13 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Decides whether the object at a key must be deleted.
+    /// Decides again whether the object at an S3 key must be deleted: it must if no inode owns it
+    /// and no path has its key (I6).
     pub(crate) fn update_delete_decision(&mut self, s3_key: &str) -> FsResult<()> {
         let Some(mut state) = self.read().key_state(s3_key)? else { return Ok(()) };
         if state.attempt.is_some() {
-            // Decided when the attempt is settled.
+            // A request for the key is in flight. This function runs again when its result is
+            // applied.
             return Ok(());
         }
         state.delete = matches!(state.expected, ExpectedObject::Etag(_))
@@ -283,13 +297,15 @@ impl Ctx<'_> {
         self.put_key(s3_key, &state)
     }
 
-    /// Begins deletes, of keys that still have neither owner nor path.
+    /// Logs a delete request for each of these S3 keys that still has neither an owning inode nor a
+    /// path. Returns the keys whose requests the leader may now send.
     pub(crate) fn begin_key_deletes(&mut self, keys: &[(String, u128)]) -> FsResult<Vec<String>> {
         let mut go_on = Vec::new();
         for (s3_key, nonce) in keys {
             let Some(state) = self.read().key_state(s3_key)? else { continue };
             if let Some(a) = &state.attempt {
-                // A lookup for this very attempt may go on.
+                // The key already has a request in flight. The leader may proceed only if that is
+                // the same request, with the same nonce.
                 if a.nonce == *nonce {
                     go_on.push(s3_key.clone());
                 }
@@ -309,7 +325,8 @@ impl Ctx<'_> {
         Ok(go_on)
     }
 
-    /// Begins final checks (R32). No other request for the key starts meanwhile.
+    /// Begins the final check of each of these S3 keys whose lost requests have expired (R32), and
+    /// returns those keys. No other request for a key starts during its check.
     pub(crate) fn final_check_begin(&mut self, keys: &[(String, u128)]) -> FsResult<Vec<String>> {
         let mut go_on = Vec::new();
         for (s3_key, nonce) in keys {
@@ -330,7 +347,8 @@ impl Ctx<'_> {
         self.kv.put(&key(NONCE_TABLE, &[&nonce.to_be_bytes()]), s3_key.as_bytes());
     }
 
-    /// The key of an unsettled attempt.
+    /// Returns the S3 key of the request with this nonce, while the request's result is not
+    /// recorded yet.
     pub(crate) fn key_of_nonce(&self, nonce: u128) -> FsResult<Option<String>> {
         match self.kv.get(&key(NONCE_TABLE, &[&nonce.to_be_bytes()])) {
             None => Ok(None),
@@ -338,8 +356,9 @@ impl Ctx<'_> {
         }
     }
 
-    /// Notes that the reply to a mutation was lost. Until a lookup finds its object, the request
-    /// may land, up to `valid_ms` after it is given up (R33).
+    /// Records that the reply to the S3 request with this nonce was lost. Unless a lookup finds the
+    /// request's object, S3 may still execute the request for `valid_ms` after the leader gives up
+    /// on it (R33).
     pub(crate) fn record_lost_reply(&mut self, nonce: u128, valid_ms: u64) -> FsResult<()> {
         let Some(s3_key) = self.key_of_nonce(nonce)? else { return Ok(()) };
         let Some(mut state) = self.read().key_state(&s3_key)? else { return Ok(()) };
@@ -358,7 +377,8 @@ impl Ctx<'_> {
         self.put_key(&s3_key, &state)
     }
 
-    /// Settles a mutation. A repeated or unknown nonce changes nothing.
+    /// Applies the result of the S3 request with this nonce to the key's state and to the inode. A
+    /// repeated result or an unknown nonce changes nothing.
     pub(crate) fn apply_s3_result(&mut self, nonce: u128, result: &AttemptResult) -> FsResult<()> {
         let Some(s3_key) = self.key_of_nonce(nonce)? else { return Ok(()) };
         let Some(mut state) = self.read().key_state(&s3_key)? else { return Ok(()) };
@@ -421,7 +441,8 @@ impl Ctx<'_> {
         self.update_delete_decision(&s3_key)
     }
 
-    /// Length of the expected object at a key, if the key's owner has it.
+    /// Returns the size in bytes of the object that is expected at an S3 key, if it is the backing
+    /// object of the key's owner.
     fn expected_length(&self, s3_key: &str, state: &KeyState) -> FsResult<Option<u64>> {
         let ExpectedObject::Etag(etag) = &state.expected else { return Ok(None) };
         let Some(owner) = self.read().owner_of(s3_key)? else { return Ok(None) };
@@ -429,7 +450,8 @@ impl Ctx<'_> {
         Ok(backing.filter(|b| b.etag == *etag).map(|b| b.length))
     }
 
-    /// Remembers a delete, so that an older listing doesn't bring the name back.
+    /// Remembers that an S3 key was deleted, so that a listing that began before the delete doesn't
+    /// bring the name back.
     fn add_tombstone(&mut self, s3_key: &str) -> FsResult<()> {
         let k = key(TOMBSTONE_TABLE, &[s3_key.as_bytes()]);
         let mut count = self.read().counter(Counter::Tombstones)?;
@@ -443,7 +465,7 @@ impl Ctx<'_> {
             &be_time(self.now),
         );
         count += 1;
-        // Each delete also deletes up to two old records.
+        // Each new tombstone removes up to two expired or surplus ones, which bounds the table.
         for (age_key, stamp) in self.read().scan_prefix(&[TOMBSTONE_AGE_TABLE], None, 2) {
             let old = time_at(&stamp, 0)?.0 < self.now.0.saturating_sub(TOMBSTONE_TTL_NS);
             if !old && count <= TOMBSTONES_MAX {
@@ -452,7 +474,8 @@ impl Ctx<'_> {
             let sequence = u64_at(&age_key, 1)?;
             self.kv.delete(&key(TOMBSTONE_TABLE, &[&age_key[9..]]));
             self.kv.delete(&age_key);
-            // From now on, listings from before this delete are refused.
+            // Without this tombstone an older listing could bring the name back, so refuse such
+            // listings from now on.
             self.kv.set_counter(Counter::OldestListing, sequence);
             count -= 1;
         }
@@ -460,14 +483,16 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Removes an inode's name, whose entry is deleted or changed already. The inode is deleted,
-    /// unless it has another name or is open. `old_key`: the key of the name.
+    /// Updates an inode that has lost a name; the caller has already deleted or replaced the
+    /// directory entry. Deletes the inode, unless it has another name or may be open. `old_key` is
+    /// the S3 key of the lost name.
     pub(crate) fn drop_name(&mut self, id: InodeId, old_key: Option<&str>) -> FsResult<()> {
         let mut n = self.read().inode(id)?;
         if let Some(file) = n.link_of() {
             self.drop_link(n, file)?;
         } else if !n.has_links() || !self.move_to_other_hard_link(n.clone())? {
-            // The volume pass works by path, so it couldn't correct the volume id after the unlink.
+            // Fix the volume id now: a volume is derived from the path, which the inode no longer
+            // has after the unlink.
             n.volume = self.read().volume_of(&n)?;
             n.nlink = 0;
             n.advance_ctime(self.now);
@@ -483,11 +508,13 @@ impl Ctx<'_> {
         }
     }
 
-    /// Deletes an inode without name and handle, with its object and its data on the nodes.
+    /// Deletes an inode that has no name and no open handle. Schedules the delete of its S3 object,
+    /// and tells the data nodes to drop its data.
     pub(crate) fn remove_inode(&mut self, n: LoadedInode) -> FsResult<()> {
         let (inode, alloc_limit, file) = (n.id, n.end_offset_on_nodes(), n.is_file());
         if let Some(b) = &n.layout.backing {
-            // Must come before the record with the etag is deleted.
+            // Release the key before deleting the inode: the key's expected etag is read from the
+            // inode's record.
             let s3_key = b.key.clone();
             self.release_key(&s3_key, inode)?;
         }

@@ -1,4 +1,5 @@
-//! Partly dirty files whose object was replaced or deleted outside (PROTOCOL R36).
+//! Partly dirty files whose *base* was replaced or deleted by another program (PROTOCOL R36). The
+//! base is the S3 object that has the file's clean bytes.
 //!
 //! Such a file can't be restored, and no data is made up (I4). It is renamed to
 //! `name.conflict-<id>` at once; the foreign object gets the old name, or the name is removed if
@@ -19,31 +20,36 @@ use ebb_metaplane_protocol::flush::{
 use ebb_metaplane_protocol::{FileKind, FsResult};
 
 impl Ctx<'_> {
-    /// Handles a changed base. Does nothing if the file has another base by now.
+    /// Handles a flush's report that a file's backing object was replaced or deleted in S3. Does
+    /// nothing if the file has another backing object by now.
     pub(crate) fn apply_base_change(&mut self, c: &BaseChange) -> FsResult<()> {
-        // The object of a further name is a copy of the file's.
+        // If the report is about a hard link, use the file that it links to: the link's object is
+        // only a copy of the file's.
         let id = self.read().file_of(c.inode)?;
         let Some(mut n) = self.read().find_inode(id)? else { return Ok(()) };
         let same = |b: &Backing| b.key == c.key && b.etag == c.etag;
         let busy = self.read().key_state(&c.key)?.is_some_and(|k| k.attempt.is_some());
         if busy || !n.layout.backing.as_ref().is_some_and(same) {
-            // The next flush finds the change again, when the request in flight is settled.
+            // The report is outdated, or a request for the key is in flight. In the latter case the
+            // next flush finds the change again.
             return Ok(());
         }
         let object = match &c.found {
-            // This object was made from the base.
+            // One of our own lost uploads has replaced the backing object. It was built from that
+            // object, so no data is lost.
             BaseFound::LeftOver(found) => return self.record_late_object(&c.key, found),
             BaseFound::Foreign(object) => Some(object.clone()),
             BaseFound::Gone => None,
         };
         let (lineage, old_etag) = (n.layout.lineage, Some(c.etag.clone()));
         let change = Adopt { inode: id, lineage, old_etag, object };
-        // The file was renamed: the change is at its old name, and doesn't concern the new one.
+        // If the file was renamed, the other program changed the object of the old name. That must
+        // not replace the file under its new name.
         let renamed = self.read().target_key(&n)?.as_deref() != Some(c.key.as_str());
         if renamed && n.is_file() && n.phase == Phase::Dirty {
             if n.is_base_replaced() {
-                // Only the file's own flush has asked the nodes for their cached bytes, so only its
-                // report shows that the base is lost.
+                // Only the file's own flush asks the data nodes for their cached bytes. So a report
+                // from the flush of a hard link doesn't prove that the clean bytes are lost.
                 let own = id == c.inode;
                 return if own {
                     self.mark_base_lost(n, &c.key, change.object.as_ref())
@@ -51,20 +57,23 @@ impl Ctx<'_> {
                     Ok(())
                 };
             }
-            // The next flush takes the whole file from the nodes, as far as they have it cached.
+            // Make the next flush upload the whole file from the data nodes, which may still have
+            // its clean bytes cached.
             n.set_base_replaced(true);
             n.alloc_limit = n.end_offset_on_nodes();
             n.advance_to_open_generation();
             return self.save(n);
         }
-        // For a further name, the file's own flush finds out whether the file needs its base.
+        // Done if the file had no dirty data and took the change over. A report about a hard link
+        // also ends here: the file's own flush finds out whether clean bytes are missing.
         if self.apply_outside_change(&change)? || id != c.inode {
             return Ok(());
         }
         self.mark_base_lost(n, &c.key, change.object.as_ref())
     }
 
-    /// Marks the base as lost: the file keeps only its dirty data.
+    /// Records that the S3 object with a file's clean bytes is gone, so that only the dirty data
+    /// remains. The file gets a conflict name.
     fn mark_base_lost(
         &mut self,
         mut n: LoadedInode,
@@ -76,7 +85,7 @@ impl Ctx<'_> {
         }
         let id = n.id;
         if n.is_in_job() {
-            // A job has no use for parts of a file.
+            // The remaining ranges of a file are useless to a job, so give the whole file up.
             return self.abandon_inode(id);
         }
         // An earlier conflict may have renamed the file already.
@@ -84,13 +93,15 @@ impl Ctx<'_> {
             && self.read().target_key(&n)?.as_deref() != Some(s3_key);
         let mut state = self.read().key_state_or_owner(s3_key)?;
         if state.attempt.is_some() {
-            // The next flush finds the change again, when the request is settled.
+            // A request for the key is in flight. The next flush finds the changed object again,
+            // after that request has ended.
             return Ok(());
         }
         let owned = self.read().owner_of(s3_key)? == Some(id);
         let here = self.read().target_key(&n)?.as_deref() == Some(s3_key);
         if owned && here && self.read().link_with_current_copy(id)?.is_some() {
-            // A further name's object has the same bytes: only this name is removed.
+            // The object of a hard link still has the same bytes, so the file loses only this name
+            // and no data.
             let (parent, name) = (n.parent, n.name.clone());
             self.clear_key_owner(s3_key, id)?;
             state.expected = ExpectedObject::Absent;
@@ -116,7 +127,8 @@ impl Ctx<'_> {
         }
     }
 
-    /// Replaces the file by a directory, after its dirty ranges were stored.
+    /// Replaces a file whose clean bytes are lost by a directory with one file per dirty range,
+    /// after these ranges were uploaded as separate objects.
     pub(crate) fn replace_with_rescued_ranges(&mut self, r: &Rescue) -> FsResult<()> {
         let Some(mut n) = self.read().find_inode(r.inode)? else { return Ok(()) };
         let f = match &n.phase {
@@ -139,7 +151,8 @@ impl Ctx<'_> {
         };
         let replaced = n.is_base_replaced();
         if named {
-            // Later writes to the inode would be in no file, so clients get ESTALE.
+            // The inode is about to be removed, and later writes to it would be lost. The new
+            // lineage gives its writers ESTALE.
             n.layout.lineage = Lineage(n.layout.lineage.0 + 1);
         }
         self.abort_flush(n, f)?;
@@ -147,7 +160,8 @@ impl Ctx<'_> {
             return Ok(());
         }
         if r.ranges.is_empty() && replaced {
-            // No node has its bytes any more: the file is lost (I4).
+            // No data node has any of the file's bytes, and its object was replaced: the file is
+            // lost (I4).
             return self.abandon_inode(id);
         }
         self.split_links(id)?;
@@ -168,12 +182,12 @@ impl Ctx<'_> {
     }
 }
 
-/// Whether the file needs clean bytes that are lost.
+/// Whether the file still needs bytes of a backing object that no longer exists in S3.
 pub(crate) fn needs_lost_base(n: &crate::state::inode::Inode) -> bool {
     n.base_lost && n.layout.backing.as_ref().is_some_and(|b| b.valid_bytes() > 0)
 }
 
-/// Whether the name comes from a conflict.
+/// Whether `name` contains the suffix `.conflict-<id>` of this inode.
 fn has_conflict_name(name: &[u8], id: InodeId) -> bool {
     let mark = format!(".conflict-{:x}", id.0);
     name.windows(mark.len()).any(|w| w == mark.as_bytes())

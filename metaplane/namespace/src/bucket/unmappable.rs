@@ -14,12 +14,14 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::job::RESERVED;
 
-/// Maximum number of keys that one check reads; nearly each of them blocks the operation.
+/// Maximum number of unmappable keys (S3 keys that no path can show) that one check of a directory
+/// reads. Usually the first one already blocks the operation.
 const KEYS_SCANNED_MAX: usize = 1_000;
 
 impl Reader<'_> {
-    /// Refuses an operation that would leave keys behind below a directory: `Again`, with the key,
-    /// until the leader has checked that key.
+    /// Checks that a directory has no S3 keys below it that no path can show, which a rename or
+    /// rmdir would leave behind. Otherwise returns `Again` with such a key, and the leader checks
+    /// whether the key still exists.
     pub(crate) fn check_all_mappable(&self, dir: InodeId) -> FsResult<()> {
         if !self.any_with_prefix(&[UNMAPPABLE_KEY_TABLE]) {
             return Ok(());
@@ -27,7 +29,8 @@ impl Reader<'_> {
         let below = key(UNMAPPABLE_KEY_TABLE, &[self.prefix_of(dir)?.as_bytes()]);
         for (k, _) in self.scan_prefix(&below, None, KEYS_SCANNED_MAX) {
             let s3_key = str::from_utf8(&k[1..]).map_err(|_| corrupt("key"))?;
-            // A path shows the key by now, or its object is about to be deleted.
+            // The key is no obstacle if a path shows it by now, or if this cluster already tracks
+            // its object.
             let known = self.inode_at_key(s3_key)?.is_some()
                 || [KEY_STATE_TABLE, KEY_OWNER_TABLE]
                     .iter()
@@ -41,14 +44,16 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    /// Notes an object or a prefix, from a listing of `dir`, that gets no name there.
+    /// Records an S3 key or prefix from the listing of `dir` that can't get a name in that
+    /// directory.
     pub(crate) fn note_unmappable(&mut self, dir: InodeId, name: &[u8], s3_key: &str) {
         if !(dir == InodeId::ROOT && name == RESERVED) {
             self.kv.put(&key(UNMAPPABLE_KEY_TABLE, &[s3_key.as_bytes()]), &[]);
         }
     }
 
-    /// Forgets keys that are no longer in the bucket.
+    /// Removes keys from the table of unmappable S3 keys, because they no longer exist in the
+    /// bucket.
     pub(crate) fn forget_unmappable(&mut self, keys: &[String]) {
         for s3_key in keys {
             self.kv.delete(&key(UNMAPPABLE_KEY_TABLE, &[s3_key.as_bytes()]));

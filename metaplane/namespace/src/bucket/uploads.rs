@@ -15,7 +15,8 @@ fn upload_record_key(upload: &Upload) -> Vec<u8> {
 }
 
 impl Reader<'_> {
-    /// Uploads that have not ended; at most `limit`.
+    /// Returns up to `limit` multipart uploads that this cluster has begun, and neither completed
+    /// nor aborted.
     pub fn uploads(&self, limit: usize) -> FsResult<Vec<Upload>> {
         let records = self.scan_prefix(&[UPLOAD_TABLE], None, limit);
         records.iter().map(|(_, v)| codec::decode(v).map_err(|_| corrupt("upload"))).collect()

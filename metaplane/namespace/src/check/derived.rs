@@ -1,4 +1,5 @@
-//! Checks records that follow from other records: whether any are missing or wrong.
+//! The part of `ebb fsck` that checks derived records, such as indexes and queues: finds those that
+//! are missing or wrong.
 
 use crate::Reader;
 use crate::shards::transfer::OWNER_IN_OTHER_SHARD;
@@ -11,7 +12,8 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::Rule;
 
 impl Reader<'_> {
-    /// Records that should follow from an inode's record, but are missing.
+    /// Describes each derived record, such as a dirty queue entry, that an inode should have but
+    /// lacks.
     pub(crate) fn missing_derived_records(&self, n: &Inode) -> FsResult<Vec<(Rule, String)>> {
         let mut missing = Vec::new();
         if let Some((since, stage)) = n.dirty_queue_position() {
@@ -48,14 +50,16 @@ impl Reader<'_> {
         Ok(missing)
     }
 
-    /// Whether an inode certainly owns the object of its backing. If it isn't clean and was
-    /// renamed, its next store may find that another program replaced the object.
+    /// Whether the owner table must list this inode for its backing object. That isn't required of
+    /// a renamed inode that isn't clean, because another program may have replaced the object at
+    /// its old key.
     pub(crate) fn must_own_its_object(&self, n: &Inode) -> FsResult<bool> {
         let Some(b) = n.layout.backing.as_ref().filter(|_| !n.base_lost) else { return Ok(false) };
         Ok(n.phase == Phase::Clean || self.target_key(n)?.as_ref() == Some(&b.key))
     }
 
-    /// Why a derived record is wrong; `None`: it is right.
+    /// Checks a derived record (key `k`, value `v`) against the records that it is derived from.
+    /// Returns the broken invariant and a description, or `None` if the record is right.
     pub(crate) fn derived_record_defect(
         &self,
         k: &[u8],
@@ -100,8 +104,8 @@ impl Reader<'_> {
                 let id = InodeId(u64_at(v, 0)?);
                 let n = self.find_inode(id)?;
                 let backing = n.as_ref().and_then(|n| n.layout.backing.as_ref());
-                // An inode that moved to another metadata shard owns its object until it is stored
-                // there.
+                // An inode that moved to another metadata shard still owns its old object here,
+                // until that shard has uploaded the file under its new key.
                 let went = n.is_none()
                     && (id == OWNER_IN_OTHER_SHARD || self.shard_inode_moved_to(id).is_some());
                 if !went && backing.is_none_or(|b| b.key.as_bytes() != &k[1..]) {

@@ -12,30 +12,32 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::{Repair, Rule};
 use ebb_metaplane_protocol::shards::of_inode;
 
-/// The values of a directory that follow from its entries.
+/// The counts in a directory's inode that can be recomputed from its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SubtreeSummary {
     /// Number of subdirectories.
     pub(crate) directories: u32,
-    /// Incompletely listed directories of its subtree, without itself.
+    /// Number of directories below this one that aren't completely listed from S3.
     pub(crate) incomplete: u64,
-    /// Maximum length of the keys below, relative to the directory.
+    /// Maximum length in bytes of the S3 keys below the directory, without the directory's own
+    /// prefix.
     pub(crate) deepest: u32,
 }
 
-/// Position of an inode in the tree.
+/// Whether an inode can be reached from the root directory, as `ebb fsck` finds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TreePosition {
-    /// Below the root, under its name.
+    /// The inode is reachable: its parent directory has an entry for it.
     Named,
-    /// Its directory has no such entry.
+    /// The inode's parent directory is missing, or has no entry for the inode.
     Lost,
-    /// Its directories form a cycle, or end at a missing one.
+    /// The inode's ancestors form a cycle, or one of them is missing.
     Unreachable,
 }
 
 impl Reader<'_> {
-    /// Computes the values that follow from a directory's entries.
+    /// Recomputes a directory's counts from its entries: subdirectories, unlisted directories, and
+    /// the longest S3 key.
     pub(crate) fn summarize_subtree(&self, dir: InodeId) -> FsResult<SubtreeSummary> {
         let mut sum = SubtreeSummary::default();
         let mut from = Vec::new();
@@ -81,19 +83,21 @@ impl Reader<'_> {
         Ok(TreePosition::Unreachable)
     }
 
-    /// Whether an inode without a name may stay: it is open, or may be.
+    /// Whether an inode must be kept: it has a name, has an open handle, or may be open under a
+    /// lease.
     pub(crate) fn is_still_referenced(&self, n: &Inode) -> bool {
         n.nlink > 0 || self.is_open(n.id) || self.is_lingering(n.id)
     }
 
-    /// Whether a clean inode agrees with its object (I3). `moving`: some objects of a renamed
-    /// directory may not be marked yet.
+    /// Checks that an inode marked as clean matches its S3 object (I3); true for all other inodes.
+    /// With `moving`, a directory rename is in progress, so the object may still be at its old key.
     pub(crate) fn is_validly_clean(&self, n: &Inode, moving: bool) -> FsResult<bool> {
         if n.phase != Phase::Clean || !n.has_key() || n.lost {
             return Ok(true);
         }
         if n.is_dir() && n.layout.backing.is_none() {
-            // Known only from the keys below it, or from a marker that was deleted outside.
+            // A clean directory needs no marker object: it may be known only from the keys below
+            // it, or another program may have deleted its marker.
             return Ok(n.meta_version == n.stored_meta);
         }
         match (&n.layout.backing, self.target_key(n)?) {
@@ -102,7 +106,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Whether a running flush has its attempt.
+    /// Checks that the S3 key of an inode that is being uploaded has the upload's request in
+    /// flight. True if the inode isn't being uploaded.
     pub(crate) fn has_attempt(&self, n: &Inode) -> FsResult<bool> {
         let Phase::Flushing(f) = &n.phase else { return Ok(true) };
         let state = self.key_state(&f.key)?;
@@ -110,7 +115,8 @@ impl Reader<'_> {
     }
 }
 
-/// Whether an inode may have further names.
+/// Whether hard links may point to this inode: it has a name, and is neither a directory nor a hard
+/// link itself.
 fn may_have_links(n: &Inode) -> bool {
     !n.is_dir() && n.link_of().is_none() && n.nlink > 0
 }
@@ -258,7 +264,8 @@ impl Check {
 }
 
 impl Reader<'_> {
-    /// The defect of an entry, if it has one.
+    /// Checks a directory entry against the inodes of the directory and the file. Returns what is
+    /// wrong with the entry, if anything.
     pub(crate) fn dir_entry_defect(
         &self,
         dir: InodeId,

@@ -26,13 +26,13 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::{Checked, Finding, Repair, Rule};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Records read in one step.
+/// Number of records that one call of [`Check::step`] reads.
 const RECORDS_PER_STEP: usize = 1_000;
-/// Maximum number of inodes with a truncate notice that a check remembers. With more, the rule
-/// about pending truncates isn't checked.
+/// Maximum number of inodes with a queued truncate notification for data nodes that a check
+/// remembers. With more, the check doesn't verify that each pending truncate has its notification.
 const TRUNCATES_REMEMBERED_MAX: usize = 1 << 20;
 
-/// Tables, in the order of the check.
+/// All tables of the store, in the order in which `ebb fsck` checks them.
 const TABLES: [u8; 47] = [
     NOTICE_TABLE,
     MAP_TABLE,
@@ -83,31 +83,34 @@ const TABLES: [u8; 47] = [
     COUNTER_TABLE,
 ];
 
-/// A running check: call [`Check::step`] until it returns `false`.
+/// A consistency check of the namespace (`ebb fsck`) in progress. Call [`Check::step`] until it
+/// returns `false`.
 #[derive(Debug, Default)]
 pub struct Check {
     table: usize,
     after: Option<Vec<u8>>,
     checked: Checked,
-    /// The right values of the counters.
+    /// The value that each counter should have, recounted from the records read so far, by the
+    /// counter's number.
     expected_counts: BTreeMap<u8, i64>,
-    /// The highest number in use for each counter of new numbers.
+    /// For each counter that allocates ids, the highest id found in use, by the counter's number.
     highest_used_ids: BTreeMap<u8, u64>,
-    /// Inodes that have a notice of a pending truncate; `None`: too many to remember.
+    /// Inodes whose pending truncate has a queued notification for the data nodes. `None`: there
+    /// are too many to remember.
     truncate_notices: Option<BTreeSet<InodeId>>,
     has_dir_renames: bool,
-    /// The right sums of each volume.
+    /// The usage (names and bytes) of each volume, recounted from the inodes read so far.
     used: BTreeMap<VolumeId, crate::state::inode_parts::Usage>,
 }
 
-/// Receives the findings.
+/// A callback that receives each inconsistency that the check finds.
 type FindingSink<'f> = &'f mut dyn FnMut(Finding);
 
 fn finding(rule: Rule, what: impl Into<String>, repair: impl Into<Option<Repair>>) -> Finding {
     Finding { rule, what: what.into(), repair: repair.into() }
 }
 
-/// A name as text.
+/// Formats a file name or key for a message: quoted, and with non-ASCII bytes escaped.
 fn quoted_name(name: &[u8]) -> String {
     format!("'{}'", name.escape_ascii())
 }
@@ -118,12 +121,13 @@ impl Check {
         Self { truncate_notices: Some(BTreeSet::new()), ..Self::default() }
     }
 
-    /// Counts of what was read so far.
+    /// Returns how many records, inodes and names the check has read so far.
     pub fn checked(&self) -> Checked {
         self.checked
     }
 
-    /// Checks up to a thousand more records, of the same state. `false`: the check has ended.
+    /// Checks up to a thousand more records, and returns `false` when the check has ended. All
+    /// calls must read the same snapshot of the state.
     pub fn step(&mut self, r: Reader<'_>, found: FindingSink<'_>) -> FsResult<bool> {
         let Some(&table) = TABLES.get(self.table) else { return Ok(false) };
         if self.table == 0 && self.after.is_none() {
@@ -225,7 +229,7 @@ impl Check {
         }
     }
 
-    /// Counts a record, if there is a counter for its table.
+    /// Adds a record to the recount of its table, if that table has a counter.
     fn count_record(&mut self, k: &[u8]) {
         let counter = match k[0] {
             INODE_TABLE => Counter::Inodes,
@@ -242,7 +246,8 @@ impl Check {
         *self.expected_counts.entry(counter as u8).or_default() += by;
     }
 
-    /// Notes a number that is in use.
+    /// Records an id that is in use, to check later that the counter which allocates such ids is
+    /// not below it.
     fn record_used_id(&mut self, counter: Counter, number: u64) {
         let highest = self.highest_used_ids.entry(counter as u8).or_default();
         *highest = number.max(*highest);

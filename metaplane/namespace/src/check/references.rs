@@ -1,4 +1,5 @@
-//! Checks sessions, handles, keys, notices and the map, and their references to other records.
+//! The part of `ebb fsck` that checks sessions, handles, S3 key states, notifications for data
+//! nodes and the cluster map, with their references to other records.
 
 use super::{Check, FindingSink, finding};
 use crate::Reader;
@@ -24,14 +25,15 @@ impl Reader<'_> {
         }
     }
 
-    /// The right counts of a session: replies and handles.
+    /// Recounts a session's remembered replies and open handles, from their tables.
     pub(crate) fn session_counts(&self, id: SessionId) -> (u64, u32) {
         let replies = self.number_of(&key(REPLY_TABLE, &[&be(id.0)]));
         (replies, self.number_of(&key(SESSION_HANDLE_TABLE, &[&be(id.0)])) as u32)
     }
 
-    /// Whether an object of ours is at a key, and nothing will ever delete it. `moving`: some keys
-    /// of a renamed directory may not be checked yet.
+    /// Whether this cluster has leaked the object at an S3 key: no inode needs it, and no delete is
+    /// scheduled. False while a directory rename is in progress (`moving`), which may still
+    /// schedule the delete.
     pub(crate) fn is_garbage(&self, s3_key: &str, k: &KeyState, moving: bool) -> FsResult<bool> {
         let idle = k.attempt.is_none() && !k.delete && k.dangling.is_empty();
         Ok(idle

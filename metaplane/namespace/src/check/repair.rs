@@ -1,5 +1,6 @@
-//! Repairs of findings. Each one checks again, because the state may have changed since the check.
-//! No repair removes the last name of an inode, or deletes bytes in S3.
+//! Repairs the inconsistencies that `ebb fsck` has found. Each repair first checks that the
+//! inconsistency still exists, because the state may have changed since. No repair removes the last
+//! name of an inode, or deletes bytes in S3.
 
 use super::inodes::Place;
 use crate::state::client_records::Handle;
@@ -12,7 +13,7 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::Repair;
 use ebb_metaplane_protocol::flush::Notice;
 
-/// Carries out repairs.
+/// Applies the repairs that `ebb fsck` has proposed, as part of one command.
 pub(crate) struct Repairer<'a, 'k> {
     pub(crate) ctx: &'a mut Ctx<'k>,
 }
@@ -22,8 +23,8 @@ impl Repairer<'_, '_> {
         for repair in repairs {
             self.repair(repair)?;
         }
-        // From now on, refuse corrections of counts that a check found in this state or an earlier
-        // one.
+        // Corrections of counts are differences, and must not be applied twice. Incrementing this
+        // counter invalidates the corrections from all earlier checks.
         if repairs.iter().any(|r| matches!(r, Repair::Count { .. } | Repair::Usage { .. })) {
             self.ctx.kv.next(Counter::Repairs)?;
         }
@@ -69,8 +70,8 @@ impl Repairer<'_, '_> {
         }
         for pg in self.ctx.read().groups_with_dirty_data(&n)? {
             if !self.ctx.read().had_dirty_data_at(pg, id, u64::MAX)? {
-                // Sequence 0 is the safe value: it means that the group's member may have the only
-                // copy.
+                // Sequence number 0 is the safe value: the placement group's member then counts as
+                // possibly having the only copy, whenever it was lost.
                 let place = key(PG_DIRTY_INODE_TABLE, &[&pg.0.to_be_bytes(), &be(id.0)]);
                 self.ctx.kv.put(&place, &be(0));
             }
@@ -168,7 +169,8 @@ impl Repairer<'_, '_> {
             && n.parent == dir
             && n.name == name
         {
-            // Only the inode that the name shows is wrong.
+            // The inode agrees with this name, so only the entry's value is wrong: rewrite the
+            // entry.
             self.ctx.put_entry_of(dir, name, &n);
             return Ok(());
         }
@@ -177,7 +179,8 @@ impl Repairer<'_, '_> {
             && id != InodeId::ROOT
             && self.ctx.read().tree_position(&n)? == TreePosition::Lost
         {
-            // The inode has no other name, whatever its record says.
+            // The name in the inode's record has no entry, so this entry is the inode's only name.
+            // Keep the entry, and correct the inode.
             (n.parent, n.name) = (dir, name.to_vec());
             let now = self.ctx.now;
             n.mark_dirty(now);
@@ -198,7 +201,7 @@ impl Repairer<'_, '_> {
         if let Some(file) = n.link_of()
             && self.ctx.read().find_inode(file)?.is_none_or(|f| f.nlink == 0)
         {
-            // A further name of a file that doesn't exist.
+            // The inode is a hard link to a file that no longer exists: remove the link.
             if self.ctx.read().holder(n.parent, &n.name)? == Some(id) {
                 self.ctx.delete_entry(n.parent, &n.name);
             }
@@ -225,7 +228,7 @@ impl Repairer<'_, '_> {
         self.attach_to_root_dir(n)
     }
 
-    /// Gives an unreachable inode a name in the root.
+    /// Gives an unreachable inode the name `lost+found-<id>` in the root directory.
     fn attach_to_root_dir(&mut self, mut n: LoadedInode) -> FsResult<()> {
         let (id, old) = (n.id, n.parent);
         let name = format!("lost+found-{:x}", id.0).into_bytes();
@@ -239,7 +242,8 @@ impl Repairer<'_, '_> {
         self.ctx.put_entry_of(InodeId::ROOT, &name, &n);
         self.ctx.save(n)?;
         if is_dir {
-            // The walk of a rename finds the objects below, which are still at the old path.
+            // Treat this like a directory rename, so that the objects below the directory move to
+            // the keys of their new paths.
             self.ctx.queue_dir_rename_walk(id, String::new())?;
             self.rebuild_derived_records(id)?;
         }
@@ -272,7 +276,8 @@ impl Repairer<'_, '_> {
             let other = SessionId(u64_at(&v, 0)?);
             if other != id && self.ctx.read().session(other)?.is_some_and(|o| o.client == s.client)
             {
-                // The client has another session. This one ends, and its open files are fenced.
+                // The client has a second session, which stays. End this one, which also fences the
+                // files that it had open for writing.
                 return self.end_duplicate_session(id, &place, other);
             }
         }
@@ -317,7 +322,8 @@ impl Repairer<'_, '_> {
         if let Some(other) = there.filter(|other| other != s3_key) {
             let theirs = self.ctx.read().key_state(&other)?.and_then(|k| k.attempt);
             if theirs.is_some_and(|a| a.nonce == nonce) {
-                // A nonce belongs to one attempt: the one at the key in the nonce's record.
+                // Two S3 keys claim a request with the same nonce. The nonce table names the other
+                // key, so drop the request of this key.
                 state.attempt = None;
                 self.ctx.put_key(s3_key, &state)?;
                 return self.ctx.update_delete_decision(s3_key);
@@ -333,7 +339,7 @@ impl Repairer<'_, '_> {
             return Ok(());
         }
         match k[0] {
-            // Other sessions' locks on the file stay.
+            // Remove only this session's locks: other sessions may have valid locks on the file.
             SESSION_LOCK_TABLE => {
                 return self.ctx.drop_locks(SessionId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
             }
@@ -344,7 +350,8 @@ impl Repairer<'_, '_> {
         self.ctx.kv.delete(k);
         match k[0] {
             HARD_LINK_TABLE => self.repair_links(InodeId(u64_at(k, 1)?)),
-            // The inode may need another record in the queue.
+            // The deleted record may have been the inode's only entry in the dirty queue, so add
+            // the right one.
             DIRTY_QUEUE_TABLE => self.rebuild_derived_records(InodeId(u64_at(k, 9)?)),
             SESSION_HANDLE_TABLE | REPLY_TABLE => self.repair_session(SessionId(u64_at(k, 1)?)),
             KEY_OWNER_TABLE => {
@@ -357,7 +364,7 @@ impl Repairer<'_, '_> {
                     None => Ok(()),
                 }
             }
-            // Deletes an unlinked inode that only this record kept.
+            // If only the deleted record kept an unlinked inode alive, delete the inode too.
             INODE_HANDLE_TABLE | UNLINKED_LEASED_TABLE => {
                 match self.ctx.read().find_inode(InodeId(u64_at(k, 1)?))? {
                     Some(n) if !self.ctx.read().is_still_referenced(&n) => self.ctx.remove_inode(n),
@@ -387,8 +394,8 @@ impl Repairer<'_, '_> {
         Ok(())
     }
 
-    /// Corrects a counter by a difference. That is still right, because commands since the check
-    /// have changed the wrong count and the right count equally.
+    /// Corrects a counter by the difference `by` that a check has found. The difference still
+    /// holds, because later commands have changed the wrong count and the true count equally.
     fn repair_count(&mut self, number: u8, by: i64, repairs: u64) -> FsResult<()> {
         let Some(counter) = Counter::of(number).filter(|c| RECORD_COUNTERS.contains(c)) else {
             return Ok(());

@@ -16,7 +16,7 @@ use ebb_metaplane_protocol::user_table::Limits;
 use std::collections::BTreeMap;
 
 impl Reader<'_> {
-    /// The accounts that must exist, with their limits.
+    /// Returns the quota accounts that the user table and the jobs require, with their limits.
     fn expected_accounts(&self) -> FsResult<BTreeMap<VolumeId, Limits>> {
         let user_table = self.user_table()?;
         let volumes = user_table.volumes.iter().map(|v| (v.id, v.limits));
@@ -51,7 +51,8 @@ pub(super) fn user_table(r: Reader<'_>, found: FindingSink<'_>) -> FsResult<()> 
 }
 
 impl Check {
-    /// Checks an inode's volume id, and adds the inode to the sums.
+    /// Checks an inode's volume id against its path, and adds the inode to the recounted usage of
+    /// its volume.
     pub(super) fn check_volume_id(
         &mut self,
         r: Reader<'_>,
@@ -60,7 +61,7 @@ impl Check {
     ) -> FsResult<()> {
         let by = n.charge().usage.since(Usage::default());
         accounts_of(n.volume).for_each(|id| self.used.entry(id).or_default().add(by));
-        // A path that leads nowhere has its own finding.
+        // If the inode's path can't be resolved, skip it here: the check of orphans reports that.
         if !r.is_stamping()?
             && let Ok(right) = r.expected_volume_of(n)
             && right != n.volume
@@ -97,7 +98,7 @@ impl Ctx<'_> {
     pub(super) fn repair_volumes(&mut self) -> FsResult<()> {
         self.sync_with_user_table()?;
         let due = self.read().expected_accounts()?;
-        // The account of an ended job is left to the next usage scan, which closes it.
+        // Keep the account of an ended job: the next usage scan bills and closes it.
         let is_stray = |id: &VolumeId| !id.is_job() && !due.contains_key(id);
         for stray in self.read().account_ids()?.into_iter().filter(is_stray) {
             self.accounts().close(stray);

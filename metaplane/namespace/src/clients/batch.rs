@@ -23,23 +23,25 @@ use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
-/// A session gets enough inode numbers for three batches like its last one, and at least this many.
+/// Minimum number of inode numbers that are reserved for a session with delegations. A session gets
+/// more if three batches like its last one would need more.
 const RESERVED_INODE_NUMBERS_MIN: u64 = 32;
-/// A client's time is accepted as a ctime if it is at most this many ns ahead of the leader's.
+/// Maximum lead of a client's clock over the leader's, in nanoseconds. A ctime that is further
+/// ahead is replaced by the leader's time.
 const CLIENT_CLOCK_LEAD_NS_MAX: i64 = 10_000_000_000;
-/// A session may send this many full batches after a reply with a recall. A client's queue holds
-/// fewer.
+/// Maximum number of full batches that a session may still send after its delegations were
+/// recalled. A client's queue holds fewer, so an honest client loses nothing.
 pub(crate) const RECALLED_BATCHES_MAX: usize = 4;
 
-/// The state while consecutive changes in one directory are applied. The directory is saved once,
-/// after all of them.
+/// The working state while a batch's consecutive changes in one directory are applied. The
+/// directory's inode is saved once, after all of them.
 struct DirectoryBatch<'t> {
     session: SessionId,
     delegation_state: &'t mut DelegationState,
     late: Option<&'t mut LateBatchState>,
     dir: LoadedInode,
     prefix: String,
-    /// The time of the last change of a name.
+    /// The client's time of the last create or removal in the directory; `None` if there was none.
     names_changed_at: Option<Time>,
     subdir_count_delta: i32,
     longest_name_bytes: usize,
@@ -123,8 +125,8 @@ impl Ctx<'_> {
         Ok(OpOutcome::Applied(applied))
     }
 
-    /// Applies changes in one directory, or drops them if `dir` is `None`. Returns `false` if any
-    /// change was dropped.
+    /// Applies a batch's changes in one directory. If `dir` is `None`, the session may not change
+    /// that directory, and the changes are dropped. Returns `false` if any change was dropped.
     pub(crate) fn apply_in_directory(
         &mut self,
         session: SessionId,
@@ -171,7 +173,8 @@ impl Ctx<'_> {
             })?;
             self.raise_max_key_length(id, pending.longest_name_bytes)?;
         }
-        // The directory may have become part of a volume since it was delegated.
+        // The directory may have become part of a volume since it was delegated. Recall the
+        // delegations if the session has no reservation in that volume's quota.
         let (r, volume) = (self.read(), pending.dir.volume);
         let is_reserved = pending.delegation_state.reserves_in(volume)
             || r.reservable_names(quota_account(volume))?.is_none();
@@ -187,7 +190,8 @@ impl Ctx<'_> {
         if at.0 > self.now.0.saturating_add(CLIENT_CLOCK_LEAD_NS_MAX) { self.now } else { at }
     }
 
-    /// Applies one change. Returns `false` if the change breaks a rule.
+    /// Applies one change of a batch: a create, a change of attributes, or a removal. Returns
+    /// `false` if the change is invalid and was dropped.
     fn apply_change(
         &mut self,
         pending: &mut DirectoryBatch<'_>,
@@ -226,9 +230,11 @@ impl Ctx<'_> {
             inline_data = inline_data.filter(|inline_data| !inline_data.0.is_empty());
             let is_removal = matches!(change.act, Act::Remove { .. });
             match &found {
-                // A removal by another client counts as the later change.
+                // Another client has removed the inode since the session ended. That removal wins,
+                // so skip the change.
                 None if is_gone => return Ok(true),
-                // The handles of the batch's own session have ended with it.
+                // Don't remove a file that another client has used or has open. Any open handle is
+                // another session's, because the batch's own session has ended.
                 Some(n)
                     if is_removal && (late.was_used_since_end(n) || self.read().is_open(id)) =>
                 {
@@ -263,7 +269,8 @@ impl Ctx<'_> {
                 self.delete_entry(dir, name);
                 self.drop_name(id, key.as_deref())?;
             }
-            // Another tool has changed the bucket, and its change counts as the later one (I13).
+            // The inode isn't as the client saw it, because another program has changed the bucket.
+            // That change wins (I13); the recall makes the client drop its outdated view.
             _ => pending.delegation_state.recall(),
         }
         Ok(inline_data.is_none())
@@ -289,8 +296,8 @@ impl Ctx<'_> {
         }
         let mut name = name.to_vec();
         if self.read().entry(dir, &name)?.is_some() {
-            // The name has come from the bucket, or the batch is late. Both files stay, and the new
-            // one gets a conflict name.
+            // The name was imported from the bucket meanwhile, or another client created it after
+            // this batch's session ended. Keep both files: the new one gets a conflict name.
             name = self.conflict_name(dir, &name, id)?;
             pending.delegation_state.recall();
         }
@@ -360,7 +367,8 @@ impl Inode {
         (self.uid, self.gid, self.atime, self.mtime) = (stat.uid, stat.gid, stat.atime, stat.mtime);
     }
 
-    /// Like `changed_at`, with the ctime that the client has shown.
+    /// Records a change of attributes that the holder of a delegation has made, with the `ctime`
+    /// that its programs have already seen. Makes the inode dirty.
     fn record_delegated_change(&mut self, ctime: Time, now: Time) {
         self.meta_version += 1;
         self.advance_ctime(ctime);

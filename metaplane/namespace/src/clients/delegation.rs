@@ -20,11 +20,12 @@ use ebb_metaplane_protocol::batch::{
 use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
 use ebb_metaplane_protocol::shards::of_inode;
 
-/// Maximum number of volumes in a session's delegation state.
+/// Maximum number of volumes that a session's delegation state lists as having its delegated
+/// directories.
 const VOLUMES_MAX: usize = 16;
 
 impl Reader<'_> {
-    /// The session that has the delegation of a directory.
+    /// Returns the session to which a directory is currently delegated, if any.
     pub(crate) fn delegate_of(&self, dir: &Inode) -> FsResult<Option<SessionId>> {
         let Some((holder, stamp)) = dir.dir.as_ref().and_then(|d| d.delegation) else {
             return Ok(None);
@@ -40,7 +41,7 @@ impl Reader<'_> {
         Ok(self.delegate_of(dir)?.filter(|holder| *holder != session))
     }
 
-    /// The session that has the delegation of a directory, if it isn't `session`.
+    /// Returns the session to which a directory is delegated, unless that is `session` itself.
     pub fn delegated_to_another(
         &self,
         dir: InodeId,
@@ -49,7 +50,8 @@ impl Reader<'_> {
         self.find_inode(dir)?.map_or(Ok(None), |n| self.holder_besides(&n, session))
     }
 
-    /// The directory whose delegation to another session than `session` covers an inode.
+    /// Returns the directory whose delegation keeps `session` from using an inode: the inode itself
+    /// or its parent, if delegated to another session.
     pub fn covering(&self, inode: InodeId, session: SessionId) -> FsResult<Option<InodeId>> {
         self.find_inode(inode)?.map_or(Ok(None), |n| self.covering_of(&n, session))
     }
@@ -58,8 +60,9 @@ impl Reader<'_> {
         Ok(match n.nlink {
             _ if n.is_dir() => self.holder_besides(n, session)?.map(|_| n.id),
             1 if n.parent != InodeId::ROOT => {
-                // If the session has the file open, a request has moved the file into the
-                // directory. The holder then makes no changes to the file by itself.
+                // If `session` has the file open, the file was renamed into the delegated
+                // directory. The delegation's holder doesn't change such a file locally, so
+                // `session` may go on using it.
                 let holder = self.delegated_to_another(n.parent, session)?;
                 holder.filter(|_| !self.session_has_open(session, n.id)).map(|_| n.parent)
             }
@@ -67,22 +70,23 @@ impl Reader<'_> {
         })
     }
 
-    /// Whether the holder of a directory also has its parent. Only then does it set the
-    /// directory's mode and owner by itself.
+    /// Whether a directory and its parent are delegated to the same session. Only then may that
+    /// client change the directory's mode and owner locally.
     pub fn is_delegated_with_parent(&self, dir: InodeId) -> FsResult<bool> {
         let n = self.inode(dir)?;
         Ok(self.delegate_of(&n)? == self.delegated_to_another(n.parent, SessionId(0))?)
     }
 
-    /// The stamp of a session's delegation of a directory, or of any ([`ALL`]).
+    /// Returns the session's delegation stamp (the version of its set of delegations), if the
+    /// session has the delegation of `dir`. For [`ALL`], any delegation counts.
     pub fn stamp_of(&self, session: SessionId, dir: InodeId) -> FsResult<Option<u64>> {
         let holds = dir == ALL || self.delegated_to_another(dir, SessionId(0))? == Some(session);
         let delegation_state = self.session(session)?.map(|s| s.delegation_state);
         Ok(delegation_state.filter(|t| holds && !t.volumes.is_empty()).map(|t| t.stamp))
     }
 
-    /// The sessions that may have delegations in a volume, with their stamps. For
-    /// [`VolumeId::NONE`]: anywhere. For the account of a user's jobs: in any of them.
+    /// Returns the sessions that may have delegations in a volume, each with its delegation stamp.
+    /// [`VolumeId::NONE`] means all volumes, and the account of a user's jobs means all these jobs.
     pub fn delegates(&self, volume: VolumeId) -> FsResult<Vec<(SessionId, u64)>> {
         let meets = |own: VolumeId| {
             [own, quota_account(own)].contains(&volume) || [own, volume].contains(&VolumeId::NONE)
@@ -99,9 +103,9 @@ impl Reader<'_> {
         self.check_names(dir, SessionId(0))
     }
 
-    /// Checks that a session may remove a directory. If the session is the holder, its request
-    /// comes after its queued batches. So it can get ENOTEMPTY without returning the delegation
-    /// first.
+    /// Checks that a session may remove a directory: it must be empty and not delegated. Emptiness
+    /// is checked before the session's own delegation, so that the holder gets ENOTEMPTY without
+    /// returning it. That answer is right, because the holder's request follows its queued batches.
     pub(crate) fn check_removable(&self, dir: &Inode, session: SessionId) -> FsResult<()> {
         self.check_names(dir, session)?;
         self.check_empty(dir)?;
@@ -116,8 +120,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Whether a client may go on making changes in a directory by itself: a request would neither
-    /// be refused nor wait for S3.
+    /// Whether a directory may stay delegated: the leader would neither refuse a create there
+    /// (shutdown, no space) nor make it wait for S3 (write-through).
     pub(crate) fn may_stay_delegated(&self, dir: &Inode) -> FsResult<bool> {
         Ok(self.refuse_in_shutdown().is_ok()
             && self.check_space_for_inline_data(1, dir).is_ok()
@@ -138,12 +142,14 @@ impl Reader<'_> {
                 || delegation_state.numbers.count() <= names_left))
     }
 
-    /// Whether a batch can make inodes in a directory as a request would.
+    /// Whether a directory is eligible for delegation: a batch can create inodes in it with the
+    /// same result as single requests.
     pub(crate) fn takes_batches(&self, dir: &Inode) -> FsResult<bool> {
         let shard = self.shard()?;
         Ok(dir.id != InodeId::ROOT
             && dir.nlink > 0
-            // New inodes get the metadata shard and the pool of the directory's own number.
+            // Inodes from a batch take their metadata shard and pool from the directory's id. So
+            // that id must name this shard, and no replication policy may choose another pool.
             && of_inode(dir.id, shard.count) == shard.own
             && self.replication_policy(dir)?.is_none()
             && dir.attrs_complete
@@ -151,8 +157,8 @@ impl Reader<'_> {
             && (dir.is_in_job() || !self.is_read_only()?))
     }
 
-    /// A directory and the inodes in it, if it can be delegated to a session and has at most
-    /// `names_max` names.
+    /// Returns a directory's inode and the inodes of its entries, if the directory can be delegated
+    /// to `session` and has at most `names_max` entries.
     fn delegable(
         &self,
         session: SessionId,
@@ -165,8 +171,8 @@ impl Reader<'_> {
             && self.check_job_is_open(&n).is_ok()
             && self.may_stay_delegated(&n)?
             && self.prefix_of(dir)?.len() <= PREFIX_BYTES_MAX
-            // The holder decides an rmdir of or in the directory by itself, so no such rmdir may be
-            // able to fail.
+            // The holder of a delegation answers rmdir locally, for this directory and its
+            // subdirectories. So delegate only if the leader could not refuse such an rmdir.
             && self.check_all_mappable(dir).is_ok()
             && (self.volume_of(&n)? != VolumeId::NONE
                 || self.check_not_on_volume_path(&*self.inode(n.parent)?, &n.name).is_ok());
@@ -184,7 +190,9 @@ impl Reader<'_> {
         Ok(Some((n, inodes)))
     }
 
-    /// The directories that a session would get, as far as `is_free` allows them.
+    /// Chooses which of the `wanted` directories to delegate to a session, without changing the
+    /// state. Stops at the first directory that can't be delegated, or for which `is_free` is
+    /// false.
     pub fn choose_delegations(
         &self,
         session: SessionId,
@@ -226,7 +234,8 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    /// Delegates directories to a session, up to the first that can't be. Returns them.
+    /// Delegates the `wanted` directories to a session, in order, and stops at the first that can't
+    /// be delegated. Returns the delegated directories.
     pub(crate) fn delegate(
         &mut self,
         session: SessionId,
@@ -242,11 +251,12 @@ impl Ctx<'_> {
                 break;
             }
             names_left -= inodes.len() as u32;
-            // The reply waits until other clients have dropped the covered inodes from their caches
-            // (R53).
+            // Recall the directory and its files from other clients' caches. The reply waits for
+            // that, because the holder may change them at once (R53).
             inodes.iter().filter(|n| !n.is_dir()).for_each(|file| self.kv.recall(file.id));
             self.kv.recall(*dir);
-            // A file can get its inline data only under the delegation in which it was created.
+            // A file can get its inline data only under the delegation in which it was created. So
+            // a new delegation ends the files' wait for inline data.
             let is_new = !n.is_delegated_to(session, delegation_state);
             for mut file in inodes.into_iter().filter(|file| is_new && file.awaits_inline_data()) {
                 file.set_awaits_inline_data(false);
@@ -271,7 +281,8 @@ impl Ctx<'_> {
         Ok(given)
     }
 
-    /// Changes the delegation state of a live session, and updates its reservation to match.
+    /// Changes the delegation state of a live session, and updates the quota that is reserved for
+    /// the session to match.
     pub(crate) fn change_delegation_state(
         &mut self,
         session: SessionId,
@@ -283,8 +294,9 @@ impl Ctx<'_> {
         self.accounts().reserve(&before, &delegation_state.reservation(session))
     }
 
-    /// Notes that a directory got a name that no client has added. The holder of the directory
-    /// doesn't know the name, so the reply to its next batch has a recall.
+    /// Recalls the delegations of a directory's holder, because the directory got a name that no
+    /// client has added, such as an object found in S3. The holder learns of the recall from the
+    /// reply to its next batch.
     pub(crate) fn note_outside_name(&mut self, dir: InodeId) -> FsResult<()> {
         match self.read().delegated_to_another(dir, SessionId(0))? {
             Some(holder) => self.update_session(holder, |s| s.delegation_state.recall()),
@@ -294,9 +306,10 @@ impl Ctx<'_> {
 }
 
 impl DelegationState {
-    /// What the session may still add in its volumes: one name for each inode number, and the
-    /// inline data of the batch that gets a recall and of the batches after it. Only sessions of
-    /// tokens are limited to a share of the inline data.
+    /// Computes the quota to reserve for a session in each volume where it has delegations: one
+    /// name per reserved inode number, and inline data for the batches that it may send before a
+    /// recall takes effect. Inline data is reserved only for sessions that authenticate with a
+    /// token.
     pub(crate) fn reservation(&self, session: SessionId) -> Reservation {
         let volumes = self.volumes.iter().filter(|volume| **volume != VolumeId::NONE);
         let batches = if session.is_of_token() { RECALLED_BATCHES_MAX + 1 } else { 0 };
@@ -317,8 +330,8 @@ impl DelegationState {
 }
 
 impl Inode {
-    /// Whether this is a directory that was last delegated to `session`, with the session's present
-    /// stamp.
+    /// Whether this is a directory that is delegated to `session`, and whose delegation is still
+    /// valid: it carries the session's current stamp.
     pub(crate) fn is_delegated_to(
         &self,
         session: SessionId,

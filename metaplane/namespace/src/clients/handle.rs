@@ -1,4 +1,5 @@
-//! Open handles: which session may commit to an inode, and which inodes are fenced at its end.
+//! Open file handles. They decide which session may report writes to an inode, and which inodes are
+//! fenced when a session ends.
 
 use crate::Reader;
 use crate::limits::HANDLES_PER_SESSION_MAX;
@@ -9,20 +10,21 @@ use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, codec};
 use ebb_metaplane_protocol::query::{OpenHandle, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::{FsError, FsResult};
 
-/// The records of a handle.
+/// Returns the key and value of a handle's two records: in the handle table, and in the index by
+/// session.
 fn handle_records(id: HandleId, h: &Handle) -> [(Vec<u8>, Vec<u8>); 2] {
     let by_session = key(SESSION_HANDLE_TABLE, &[&be(h.session.0), &be(h.inode.0), &be(id.0)]);
     [(key(HANDLE_TABLE, &[&be(id.0)]), codec::encode(h)), (by_session, vec![u8::from(h.write)])]
 }
 
 impl Reader<'_> {
-    /// A handle of a session.
+    /// Returns the record of an open handle, if the handle exists and belongs to `session`.
     pub(crate) fn handle(&self, session: SessionId, id: HandleId) -> FsResult<Option<Handle>> {
         let Some(bytes) = self.0.get(&key(HANDLE_TABLE, &[&be(id.0)])) else { return Ok(None) };
         let handle: Handle = codec::decode(&bytes).map_err(|_| corrupt("handle"))?;
         Ok((handle.session == session).then_some(handle))
     }
-    /// A page of a session's handles.
+    /// Returns one page of a session's open handles, starting after the handle `last`.
     pub fn handles(
         &self,
         session: SessionId,
@@ -55,9 +57,9 @@ impl Reader<'_> {
     pub(crate) fn session_has_open(&self, session: SessionId, inode: InodeId) -> bool {
         self.any_with_prefix(&key(SESSION_HANDLE_TABLE, &[&be(session.0), &be(inode.0)]))
     }
-    /// Whether another session than `session` may have a write grant for the inode: it has an open
-    /// handle, or it has ended and its fence may not have reached every primary yet. If so, a
-    /// truncate by `session` is answered only when it is no longer pending (R14).
+    /// Whether a session other than `session` may have a write grant for the inode: such a session
+    /// has the inode open for writing, or has ended and may not be fenced at every primary yet. If
+    /// so, a truncate by `session` is answered only after all primaries have applied it (R14).
     pub fn another_session_writes(&self, inode: InodeId, session: SessionId) -> FsResult<bool> {
         let Some(n) = self.find_inode(inode)? else { return Ok(false) };
         Ok(n.may_be_fenced() || self.has_writer(inode, Some(session))?)

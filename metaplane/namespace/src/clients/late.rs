@@ -22,20 +22,25 @@ use ebb_metaplane_protocol::rights::Holder;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// For each user, the delegation states of this many ended sessions are kept.
+/// Maximum number of ended sessions per user whose delegation state is kept, so that their queued
+/// batches can still be applied.
 const ENDED_SESSIONS_PER_USER_MAX: u64 = 16_384;
-/// Limit of [`LateBatchState::replaced`].
+/// Maximum number of files of one ended session that are replaced by new inodes
+/// ([`LateBatchState::replaced`]).
 const REPLACED_FILES_MAX: usize = 64;
 
-/// What late batches need to know about their ended session, besides its delegation state.
+/// State of an ended session that is needed to apply its *late* batches: those that its client
+/// sends afterwards, in a new session.
 #[derive(Clone, Debug, Archive, Serialize, Deserialize)]
 pub(crate) struct LateBatchState {
     holder: Option<Holder>,
-    /// The sequence of the command that ended the session.
+    /// The sequence number of the command that ended the session.
     ended: u64,
-    /// A change was dropped, so all later changes are dropped, too.
+    /// One of the session's late changes was dropped. All later ones are dropped too, because they
+    /// may depend on it.
     is_aborted: bool,
-    /// The first directory in which the last batch was dropped.
+    /// The first directory in which changes of the last batch were dropped. A retry of that batch
+    /// gets it in its reply.
     dropped_in: Option<InodeId>,
     /// Files that could no longer accept their inline data, each with the new file that got the
     /// data.
@@ -49,7 +54,8 @@ struct EndedSession {
 }
 
 impl LateBatchState {
-    /// The inode that the client means by this number.
+    /// Maps an inode id in a late batch to the file that has replaced that inode. Returns the id
+    /// unchanged if there is no replacement.
     pub(crate) fn inode(&self, known_as: InodeId) -> InodeId {
         self.replaced.iter().find(|(old, _)| *old == known_as).map_or(known_as, |(_, new)| *new)
     }
@@ -59,7 +65,8 @@ impl LateBatchState {
         n.last.changed > self.ended
     }
 
-    /// Whether another client has changed an inode, opened it for writing, or locked it since.
+    /// Whether another client has changed an inode, opened it for writing, or locked it, since the
+    /// session ended.
     pub(crate) fn was_used_since_end(&self, n: &Inode) -> bool {
         n.last.used > self.ended
     }
@@ -82,9 +89,9 @@ fn total_inline_weight(changes: &[Change]) -> u64 {
 }
 
 impl Reader<'_> {
-    /// Whether changes fit the directory's quota, and exceed the owner's share of inline data only
-    /// a little. Without this check, a token could collect ended sessions, and use their batches to
-    /// bypass both limits.
+    /// Whether the changes of a late batch fit the directory's quota, and exceed the owner's share
+    /// of inline data only a little. Without this check, a token's user could collect ended
+    /// sessions, and use their batches to bypass both limits.
     fn has_capacity_for(&self, of: SessionId, dir: &Inode, changes: &[Change]) -> bool {
         let bytes = changes
             .iter()
@@ -97,8 +104,9 @@ impl Reader<'_> {
                     == Ok(true))
     }
 
-    /// The record of a late batch's session, if `sender` has the same token.
-    /// `Again` while that session still lives in this metadata shard.
+    /// Returns the record of the ended session in which a late batch's changes were made, if
+    /// `sender` has the same token. Returns `Again` while that session still exists in this
+    /// metadata shard.
     fn ended_session_of(&self, sender: SessionId, batch: &Batch) -> FsResult<Option<EndedSession>> {
         let own = self.holder_of(sender)?.map(|h| h.principal);
         let is_own = |holder: Option<Holder>| holder.map(|h| h.principal) == own;
@@ -115,7 +123,8 @@ impl Reader<'_> {
             .filter(|ended| is_own(ended.late.holder) && !ended.late.is_aborted))
     }
 
-    /// A directory, if the ended session may have had its delegation, and it can take names.
+    /// Returns the inode of directory `id` if a late batch may change it: the ended session may
+    /// have had its delegation, and the directory still accepts batches.
     fn dir_for_late_batch(
         &self,
         of: SessionId,
@@ -126,7 +135,9 @@ impl Reader<'_> {
         else {
             return Ok(None);
         };
-        // The leader has checked the token's present right in each directory that existed.
+        // The leader has checked the token's rights only in directories that existed when the batch
+        // arrived. So a directory that wasn't delegated to the session must be in one of the
+        // session's volumes.
         let may_write =
             match ended.late.holder.filter(|_| !n.is_delegated_to(of, &ended.delegation_state)) {
                 Some(holder) => {
@@ -139,8 +150,9 @@ impl Reader<'_> {
         Ok((may_write && !n.is_moving() && self.takes_batches(&n)?).then_some(n))
     }
 
-    /// The delegated directories that must be returned before a late batch is applied. `None`: the
-    /// batch changes nothing. `Again` or `ShuttingDown` if the batch waits for something else.
+    /// Returns the directories whose delegations must be recalled before a late batch (one from an
+    /// ended session) is applied. `None`: the batch would change nothing. Returns `Again` or
+    /// `ShuttingDown` if the batch must wait for another reason.
     pub fn awaited_by(&self, sender: SessionId, batch: &Batch) -> FsResult<Option<Vec<InodeId>>> {
         let is_new = |ended: &EndedSession| batch.number > ended.delegation_state.batch;
         let Some(ended) = self.ended_session_of(sender, batch)?.filter(is_new) else {
@@ -162,9 +174,10 @@ impl Reader<'_> {
         Ok(Some(dirs))
     }
 
-    /// The files that a batch removes.
+    /// Returns the inode ids of the regular files that a batch removes.
     pub fn removed_by(&self, batch: &Batch) -> Vec<InodeId> {
-        // The leader has checked a token's right in the directory, but not the inode.
+        // Count a file only if it really is in the named directory: the leader has checked the
+        // token's rights for the directory, not for the inode.
         let is_there = |change: &&Change| {
             matches!(change.act, Act::Remove { .. })
                 && change.dir != InodeId::ROOT
@@ -175,8 +188,8 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    /// Keeps the delegation state of a session that ends. At the limit, it replaces the oldest one
-    /// of the same user.
+    /// Saves the delegation state of a session that is ending, so that its queued batches can still
+    /// be applied. If the user has the maximum number of saved states, replaces the oldest.
     pub(crate) fn keep_delegation_state(&mut self, id: SessionId, s: Session) -> FsResult<()> {
         if s.delegation_state.batch == 0 {
             return Ok(());
@@ -234,8 +247,8 @@ impl Ctx<'_> {
                 changes,
             )? {
                 applied.dropped_in.push(changes[0].dir);
-                // If the directory was removed or its job has ended, the changes would be gone
-                // anyway. So later changes may still apply.
+                // Dropping a change normally drops all later ones. The exception is a directory
+                // that was removed, or whose job has ended: its changes would be gone anyway.
                 ended.late.is_aborted |= match self.read().dir_inode(changes[0].dir) {
                     Ok(dir) => self.read().check_job_is_open(&dir).is_ok(),
                     Err(e) => e != FsError::Stale,
@@ -248,9 +261,9 @@ impl Ctx<'_> {
         Ok(applied)
     }
 
-    /// Creates a new file for inline data that comes late, because the original file was flushed or
-    /// opened since. The new file replaces the original, unless another client has used that. Then
-    /// the new file gets a conflict name.
+    /// Creates a new file for the inline data of a late batch, because the original file was
+    /// flushed or opened since the session ended. The new file replaces the original. If another
+    /// client has used the original, the new file gets a conflict name instead.
     pub(crate) fn new_file_for_inline_data(
         &mut self,
         late: &mut LateBatchState,
@@ -268,11 +281,11 @@ impl Ctx<'_> {
         let file = Publish { replace: Replace::Any, parent, name, mode: 0, uid: 0, gid: 0, source };
         let before = self.read().inode(parent)?;
         let Ok(OpOutcome::Attr(made)) = self.publish(SessionId(0), &file) else { return Ok(None) };
-        // The client has added no name, so the directory keeps the times that programs have seen.
+        // Restore the directory's times: for the client's programs no name was added.
         self.update(parent, |dir| (dir.mtime, dir.ctime) = (before.mtime, before.ctime))?;
         late.replaced.push((old.id, made.inode));
         let mut new = self.read().inode(made.inode)?;
-        // The change with the inline data sets the ctime that the client has shown.
+        // Reset the ctime, so that the caller can set the one that the client's programs have seen.
         new.ctime = Time(0);
         new.set_awaits_inline_data(true);
         Ok(Some(new))

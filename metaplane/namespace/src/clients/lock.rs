@@ -21,11 +21,11 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A locked range.
+/// One advisory lock on a byte range of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
 pub(crate) struct LockedRange {
     pub(crate) start: u64,
-    /// The last byte.
+    /// Offset of the last locked byte (inclusive).
     pub(crate) end: u64,
     pub(crate) session: SessionId,
     pub(crate) owner: u64,
@@ -41,7 +41,7 @@ impl LockedRange {
     }
 }
 
-/// The locks that conflict with `lock`.
+/// Returns the locks in `held` that conflict with the session's requested `lock`.
 fn all_conflicts(
     held: &[LockedRange],
     session: SessionId,
@@ -58,7 +58,7 @@ fn all_conflicts(
     })
 }
 
-/// The first conflicting lock.
+/// Returns the first lock in `held` that conflicts with the session's requested `lock`.
 fn first_conflict<'h>(
     held: &'h [LockedRange],
     session: SessionId,
@@ -67,8 +67,8 @@ fn first_conflict<'h>(
     all_conflicts(held, session, *lock).next()
 }
 
-/// A range as programs see it: joined with the adjacent ones of the same owner and kind, which were
-/// locked through other open files.
+/// Extends a locked range over the adjacent ranges of the same owner and mode, as programs expect
+/// to see it. Such ranges are stored separately if they were locked through different open files.
 fn merge_adjacent_ranges(held: &[LockedRange], mut range: LockedRange) -> LockedRange {
     let LockedRange { session, owner, exclusive, .. } = range;
     let alike = held.iter().filter(|h| h.is_of(session, owner) && h.exclusive == exclusive);
@@ -85,8 +85,8 @@ fn merge_adjacent_ranges(held: &[LockedRange], mut range: LockedRange) -> Locked
     range
 }
 
-/// Applies `lock` to a file's locks. They stay sorted. Adjacent ranges of an owner are joined if
-/// they were locked through the same open file.
+/// Applies a lock or unlock request to `held`, the sorted list of a file's locked ranges. Adjacent
+/// ranges of an owner are merged if they were locked through the same open file.
 fn apply_lock_request(held: &mut Vec<LockedRange>, session: SessionId, file: u64, lock: &Lock) {
     let (own, mut rest): (Vec<LockedRange>, Vec<LockedRange>) =
         held.iter().partition(|h| h.is_of(session, lock.owner));
@@ -138,7 +138,8 @@ impl Reader<'_> {
         self.0.get(&key(SESSION_LOCK_TABLE, &[&be(session.0), &be(inode.0)])).is_some()
     }
 
-    /// Returns `Again` if another session has claimed the end of the file (R71).
+    /// Returns `Again` if another session holds the file's append lock, which allows it alone to
+    /// change the file's end (R71).
     pub(crate) fn check_append_lock(&self, session: SessionId, inode: InodeId) -> FsResult<()> {
         match first_conflict(&self.locks(inode)?, session, &end(LockMode::Exclusive)) {
             Some(_) => Err(crate::again(crate::why::LOCKED)),
@@ -170,7 +171,8 @@ impl Reader<'_> {
                 start: h.start,
                 end: h.end,
                 exclusive: h.exclusive,
-                // A process id of another machine means nothing to the caller.
+                // Report the process id only for a lock of the caller's own session: an id from
+                // another host means nothing to the caller.
                 pid: if h.session == session { h.pid } else { 0 },
             },
         ))
@@ -202,7 +204,8 @@ impl Ctx<'_> {
         }
         let before = held.len();
         apply_lock_request(&mut held, session, file, lock);
-        // An unlock in the middle of a range makes two of it.
+        // The limit also applies to an unlock in the middle of a range, because that splits the
+        // range in two.
         let adds = lock.mode != LockMode::Unlock || held.len() > before;
         let is_bounded = adds && lock.owner != END_OWNER;
         if held.len() > LOCKS_PER_INODE_MAX && is_bounded {
@@ -227,7 +230,8 @@ impl Ctx<'_> {
         self.put_locks_of(session, inode, &held)
     }
 
-    /// Stores a file's locks after a change by `session`.
+    /// Saves a file's locked ranges after `session` has changed them, and updates the index of the
+    /// files on which that session has locks.
     fn put_locks_of(
         &mut self,
         session: SessionId,
@@ -243,7 +247,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Claims the end of a file. Opens the file, unless `handle` has it open.
+    /// Takes a file's append lock for a session, and returns a write grant. Opens the file, unless
+    /// `handle` already has it open.
     pub(crate) fn append(
         &mut self,
         session: SessionId,
@@ -265,10 +270,10 @@ impl Ctx<'_> {
         Ok(opened)
     }
 
-    /// Replaces a file's locks, and updates the counts of their sessions.
+    /// Replaces all locked ranges of a file, and updates each session's count of locked ranges.
     pub(crate) fn put_locks(&mut self, inode: InodeId, held: &[LockedRange]) -> FsResult<()> {
         let mut added: BTreeMap<SessionId, i32> = BTreeMap::new();
-        // A repair replaces a record that can't be read.
+        // An unreadable old record counts as empty, so that a repair can replace it.
         for (locks, each) in [(&self.read().locks(inode).unwrap_or_default()[..], -1), (held, 1)] {
             locks.iter().for_each(|lock| *added.entry(lock.session).or_default() += each);
         }
@@ -291,7 +296,8 @@ impl Ctx<'_> {
         self.put_locks(inode, &held)
     }
 
-    /// Repair: deletes locks of sessions that have no record of them.
+    /// Repairs a file's locks for `ebb fsck`: deletes each lock whose session doesn't list the file
+    /// as locked.
     pub(crate) fn repair_locks(&mut self, inode: InodeId) -> FsResult<()> {
         let mut held = self.read().locks(inode)?;
         let r = self.read();

@@ -12,7 +12,8 @@ use ebb_metaplane_protocol::{Attr, FsError, FsResult};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Inode {
-    /// The key outside `.ebb/` at which this inode has an object, or is getting one.
+    /// Returns the S3 key at which this inode has an object, or to which it is being uploaded.
+    /// Temporary keys below `.ebb/` don't count.
     fn old_key(&self) -> Option<&str> {
         let stored = self.layout.backing.as_ref().filter(|_| !self.base_lost).map(|b| &b.key);
         let coming = match &self.phase {
@@ -35,7 +36,8 @@ impl Reader<'_> {
         all.into_iter().map(|(k, _)| Ok(SessionId(u64_at(&k, 1)?))).collect()
     }
 
-    /// Unlinked files that are kept for possible open leases: up to `limit` of them, after `after`.
+    /// Returns up to `limit` unlinked files, with ids above `after`, that are kept because a client
+    /// may have them open under a lease.
     pub fn lingering(&self, after: Option<InodeId>, limit: usize) -> FsResult<Vec<InodeId>> {
         let from = after.map(|last| key(UNLINKED_LEASED_TABLE, &[&be(last.0), &[0]]));
         let some = self.scan_prefix(&[UNLINKED_LEASED_TABLE], from.as_deref(), limit);
@@ -46,7 +48,8 @@ impl Reader<'_> {
         self.0.get(&key(UNLINKED_LEASED_TABLE, &[&be(inode.0)])).is_some()
     }
 
-    /// Sessions that have unlinked files open whose objects are still in the bucket.
+    /// Returns the sessions with an open handle on an unlinked file that still has an object in the
+    /// bucket.
     pub fn holders_of_unlinked(&self) -> FsResult<Vec<SessionId>> {
         let mut holders = BTreeSet::new();
         self.for_each_unlinked_file(INODE_HANDLE_TABLE, |n, holder| {
@@ -71,12 +74,14 @@ impl Reader<'_> {
         Ok(found)
     }
 
-    /// Whether a file of [`Self::unlinked_at_old_keys`] still has its old key.
+    /// Whether a file that [`Self::unlinked_at_old_keys`] returned still has an object at the S3
+    /// key of its former name.
     pub fn is_at_old_key(&self, inode: InodeId) -> FsResult<bool> {
         Ok(self.find_inode(inode)?.is_some_and(|n| n.old_key().is_some()))
     }
 
-    /// Visits the rows of unlinked files in a table whose keys begin with an inode.
+    /// Calls `visit` for each record of `table` that belongs to an unlinked file. The table's keys
+    /// must begin with an inode id.
     fn for_each_unlinked_file(
         &self,
         table: u8,
@@ -96,8 +101,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Attributes and an unsigned grant for an open for reading. `None`: the file can't be opened
-    /// under a lease.
+    /// Returns the attributes and an unsigned read grant, for opening a file under a lease and
+    /// without a logged handle. `None`: the file needs a regular open.
     pub fn open_under_lease(
         &self,
         session: SessionId,
@@ -105,7 +110,8 @@ impl Reader<'_> {
     ) -> FsResult<Option<(Attr, Grant)>> {
         let n = match self.file_inode(inode) {
             Ok(n) => n,
-            // For a further name of a file, the open itself returns the right error.
+            // The inode is gone, or is the hidden inode of a hard link. Fall back to a regular
+            // open, which returns the right error.
             Err(FsError::Stale) => return Ok(None),
             Err(e) => return Err(e),
         };
@@ -130,7 +136,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Notes that a file lost its last name. `true`: it may still be open, so it stays.
+    /// Returns whether a file that has just lost its last name must be kept, because it may still
+    /// be open. If a client may have it open under a lease, records it in the table of such files.
     pub(crate) fn keep_if_maybe_open(&mut self, inode: InodeId) -> FsResult<bool> {
         let r = self.read();
         if !r.any_with_prefix(&[OPEN_LEASE_SESSION_TABLE]) && r.earlier_shards(inode)?.is_empty() {
@@ -140,8 +147,8 @@ impl Ctx<'_> {
         Ok(true)
     }
 
-    /// Deletes these unlinked files, on which no session has an open lease, unless they have
-    /// handles.
+    /// Deletes unlinked files after the leader has found that no session has an open lease on them.
+    /// A file with an open handle stays until it is closed.
     pub(crate) fn delete_unlinked_files(&mut self, inodes: &[InodeId]) -> FsResult<()> {
         for &inode in inodes {
             let place = key(UNLINKED_LEASED_TABLE, &[&be(inode.0)]);

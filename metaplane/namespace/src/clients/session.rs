@@ -1,4 +1,5 @@
-//! Sessions: leases of clients, remembered replies (I7), and the fence at their end (PROTOCOL §5).
+//! Client sessions: opening them, remembering replies so that a retry is applied only once (I7),
+//! and fencing a session's files when it ends (PROTOCOL §5).
 
 use crate::Reader;
 use crate::limits::*;
@@ -14,20 +15,21 @@ use ebb_metaplane_protocol::rights::Holder;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::BTreeSet;
 
-/// Up to this many remembered replies are deleted by single lookups; more need a scan.
+/// Maximum number of acknowledged replies that are deleted by looking each one up. More are found
+/// by a range scan.
 const REPLIES_DELETED_WITHOUT_SCAN_MAX: u64 = 8;
 
-/// Handles that are closed at a time.
+/// Number of handles that are read and closed in one step when a session ends.
 const HANDLES_CLOSED_PER_STEP: usize = 1_024;
 
-/// The numbers of a session's records in the state.
+/// Counts of the records that one session occupies in the state machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SessionRecords {
-    /// Open handles.
+    /// Number of the session's open handles.
     pub handles: u64,
-    /// Locked ranges.
+    /// Number of byte ranges that the session has locked.
     pub locks: u64,
-    /// Remembered replies.
+    /// Number of replies that are remembered in case the session retries a request.
     pub replies: u64,
 }
 
@@ -61,7 +63,8 @@ impl Reader<'_> {
         Ok(Some(session))
     }
 
-    /// Whether a session exists in the log, whatever the clock says.
+    /// Whether a session is open in the replicated state. Doesn't check whether its lease has
+    /// expired.
     pub fn session_exists(&self, id: SessionId) -> FsResult<bool> {
         Ok(self.session(id)?.is_some())
     }
@@ -71,7 +74,8 @@ impl Reader<'_> {
         Ok(self.session(id)?.map(|s| (s.client, s.label, s.holder)))
     }
 
-    /// The token of a session; `None`: the session doesn't exist, or its client has the key.
+    /// Returns the token holder that opened a session. `None`: the session doesn't exist, or its
+    /// client authenticated with the cluster key.
     pub fn holder_of(&self, id: SessionId) -> FsResult<Option<Holder>> {
         Ok(self.session(id)?.and_then(|s| s.holder))
     }
@@ -87,7 +91,8 @@ impl Reader<'_> {
         Ok(self.all_sessions()?.into_iter().map(|(id, s)| (id, s.label)).collect())
     }
 
-    /// The labels that begin with `start`, of the sessions whose clients have the cluster's key.
+    /// Returns the session labels that begin with `start`. Only sessions that authenticated with
+    /// the cluster key count.
     pub fn labels_with_key(&self, start: &str) -> FsResult<Vec<String>> {
         let all = self.all_sessions()?.into_iter().map(|(_, session)| session);
         let wanted = all.filter(|s| s.holder.is_none() && s.label.starts_with(start));
@@ -104,15 +109,16 @@ impl Reader<'_> {
         self.counter(Counter::Sessions)
     }
 
-    /// All sessions of tokens in order, each with the numbers of its records.
+    /// Returns all sessions that authenticated with a token, in id order, each with its token
+    /// holder and its counts of records.
     pub fn holders(&self) -> FsResult<Vec<(SessionId, Holder, SessionRecords)>> {
         let all = self.all_sessions()?.into_iter();
         Ok(all.filter_map(|(id, s)| Some((id, s.holder?, s.records()))).collect())
     }
 
-    /// The sessions of tokens that data nodes may serve. `None` if the node already has this
-    /// version. A session whose user has lost a right is left out at once, because ending it may
-    /// take a while (R118).
+    /// Returns the token-authenticated sessions that data nodes may serve, or `None` if the list
+    /// still has the version `have`. A session whose user has lost a right is left out at once,
+    /// because ending the session may take a while (R118).
     pub fn live_sessions(&self, have: Option<u64>) -> FsResult<Option<LiveSessions>> {
         let changes = self.counter(Counter::SessionsEnded)? + self.user_table_version()?;
         let version = self.counter(Counter::Incarnation)? << 48 ^ changes;
@@ -126,7 +132,8 @@ impl Reader<'_> {
         Ok(Some(LiveSessions { version, newest, live }))
     }
 
-    /// Whether a session has an inode open that is on its way to another metadata shard.
+    /// Whether a session has a file open that is moving to another metadata shard. `handles` is the
+    /// key prefix of the session's handle records.
     fn has_open_inode_in_transfer(&self, handles: &[u8]) -> FsResult<bool> {
         for (k, _) in self.scan_prefix(handles, None, usize::MAX) {
             if self.check_not_moving(InodeId(u64_at(&k, 9)?)).is_err() {
@@ -136,8 +143,8 @@ impl Reader<'_> {
         Ok(false)
     }
 
-    /// The remembered reply of a request; also if the reply named another metadata shard
-    /// (PROTOCOL R70).
+    /// Returns the reply that was remembered for a session's request, for a retry. A reply that
+    /// redirects the client to another metadata shard is remembered, too (PROTOCOL R70).
     pub fn remembered(
         &self,
         session: SessionId,
@@ -170,8 +177,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Opens a session for a client. A retry finds the session that it opened, and so does a
-    /// process that takes the session over.
+    /// Opens a session for a client. If the client id already has a session, returns that one: the
+    /// call is a retry, or comes from a process that takes the session over.
     pub(crate) fn open_session(
         &mut self,
         client: u128,
@@ -224,8 +231,9 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Applies a client's operation exactly once. A reply that asks for a retry isn't remembered:
-    /// nothing has changed, and the retry has the same sequence.
+    /// Applies a client's operation exactly once: a repeated request gets the remembered reply. A
+    /// reply that asks for a retry isn't remembered, because nothing has changed and the retry has
+    /// the same sequence number.
     pub(crate) fn client_op(
         &mut self,
         session: SessionId,
@@ -248,8 +256,8 @@ impl Ctx<'_> {
         {
             Some(reply)
         } else if s.replies >= s.replies_max() + u64::from(sequence == s.answered_below) {
-            // The oldest request is accepted even at the limit: the client can confirm nothing
-            // before it has that reply.
+            // The session has too many remembered replies. Its oldest unanswered request is exempt
+            // from the limit, because the client can acknowledge nothing until it has that reply.
             Some(Err(crate::again(crate::why::REPLIES)))
         } else {
             None
@@ -275,13 +283,15 @@ impl Ctx<'_> {
         reply
     }
 
-    /// Deletes remembered replies below `answered_below`. Returns how many.
+    /// Deletes a session's remembered replies with sequence numbers below `answered_below`, and
+    /// returns how many there were.
     fn forget_replies(&mut self, id: SessionId, s: &Session, answered_below: Sequence) -> u64 {
         if s.replies == 0 {
             return 0;
         }
         let place = |sequence: Sequence| key(REPLY_TABLE, &[&be(id.0), &be(sequence.0)]);
-        // Usually the last one or a few: that needs no scan.
+        // Usually only a few replies are acknowledged at a time, and single lookups are cheaper
+        // than a scan.
         let forgotten: Vec<Vec<u8>> =
             if answered_below.0 - s.answered_below.0 <= REPLIES_DELETED_WITHOUT_SCAN_MAX {
                 let few = (s.answered_below.0..answered_below.0).map(|n| place(Sequence(n)));
@@ -304,7 +314,8 @@ impl Ctx<'_> {
             if self.read().any_with_prefix(&[PREPARED_TX_TABLE])
                 && self.read().has_open_inode_in_transfer(&prefix)?
             {
-                // The leader repeats the command.
+                // One of the session's open files is moving to another metadata shard. Keep the
+                // session for now; the leader repeats the command.
                 continue;
             }
             // A token's session with many handles ends in several commands, so that other clients
@@ -362,11 +373,13 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Ends the generation that a dead client may still write to. The seal reports its size.
+    /// Fences the writers of a file, such as a dead client: ends the current generation, and queues
+    /// a seal for the primaries. The seal reports how far the file was written.
     pub(crate) fn fence_generation(&mut self, inode: InodeId) -> FsResult<()> {
         let Some(mut n) = self.read().find_inode(inode)? else { return Ok(()) };
         if let Phase::Sealing(f) = &mut n.phase {
-            // The running seal ends the generation, too.
+            // A flush is already sealing this generation. The flag makes sure that a fence follows
+            // if that flush is aborted.
             f.fence = true;
             return self.save(n);
         }
@@ -381,7 +394,8 @@ impl Ctx<'_> {
         self.queue_primary_notice(Notice::Fence { inode, generation, alloc_limit })
     }
 
-    /// Takes the results of fences: the sizes that the dead clients wrote.
+    /// Applies the seal reports of fenced files: grows each file to the end offset that its fenced
+    /// writers have reached.
     pub(crate) fn apply_fence_results(&mut self, seals: &[SealedInode]) -> FsResult<()> {
         for s in seals {
             let Some(mut n) = self.read().find_inode(s.inode)? else { continue };

@@ -1,5 +1,6 @@
-//! Results of stores (PROTOCOL §3, §8–9). An inode becomes clean only when S3 confirmed the object
-//! that has exactly its generation, at the key of its path (I3).
+//! Applies the results of uploads to S3 (PROTOCOL §3, §8–9). An inode becomes clean only when S3
+//! has confirmed an object with exactly the inode's current generation, at the key of its path
+//! (I3).
 
 use crate::bucket::key_state::{ExpectedObject, KeyState};
 use crate::state::dirtiness::{Flush, Phase};
@@ -17,8 +18,9 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Settles a store, whose nonce is deleted already. If the inode is gone or in another state,
-    /// only the key's state changes.
+    /// Applies the result of an upload to the S3 key's state and to the inode. If the inode is
+    /// gone, or no longer waits for this upload, only the key's state changes. The caller has
+    /// deleted the nonce's record.
     pub(crate) fn settle_store(
         &mut self,
         inode: InodeId,
@@ -40,7 +42,8 @@ impl Ctx<'_> {
                 state.expected = ExpectedObject::Etag(etag.clone());
                 self.put_key(s3_key, &state)?;
                 match flush {
-                    // A lost request may still overwrite the object: keep the data (R33).
+                    // An earlier request whose reply was lost may still overwrite the new object.
+                    // So the file stays dirty, and is uploaded again (R33).
                     flush if may_be_overwritten => self.requeue_flush(flush),
                     Some((f, n)) => self.commit(n, f, etag, *length),
                     None => Ok(()),
@@ -52,8 +55,9 @@ impl Ctx<'_> {
                 self.requeue_flush(flush)
             }
             AttemptResult::Foreign(object) => {
-                // Only we use temporary keys: overwrite what is there. A marker belongs to the
-                // directory with all its metadata, even if another tool wrote it.
+                // Overwrite the unexpected object in two cases. A temporary key is used only by
+                // this cluster. And a directory marker belongs to the directory, even if another
+                // program wrote it.
                 let marker = s3_key.ends_with('/');
                 let overwrite = marker || s3_key.starts_with(".ebb/");
                 state.expected = if overwrite {
@@ -63,8 +67,9 @@ impl Ctx<'_> {
                 };
                 self.put_key(s3_key, &state)?;
                 let named = flush.is_some();
-                // The flush only changed attributes, over a base at this key. No bytes of ours need
-                // saving, so this is an outside change and no conflict.
+                // If the flush only changed attributes of the object at this key, the file has no
+                // dirty bytes to save. The other program's object then simply replaces the file's
+                // content, without a conflict name.
                 let outside = flush.as_ref().and_then(|(f, n)| {
                     let base = n.layout.backing.as_ref().filter(|b| b.key == s3_key)?;
                     (f.copies_base && n.generation == f.generation).then(|| Adopt {
@@ -107,8 +112,9 @@ impl Ctx<'_> {
     fn requeue_flush(&mut self, flush: Option<(Flush, LoadedInode)>) -> FsResult<()> {
         match flush {
             Some((f, mut n)) => {
-                // The store may still land, with a link tag that the other names don't have. So
-                // another one must follow, even if the next seal finds no data.
+                // S3 may still execute this upload, whose link tag the objects of the file's hard
+                // links don't have. Raise `meta_version`, to force another upload even if the next
+                // seal finds no dirty data.
                 let is_stored = n.meta_version == n.stored_meta;
                 n.meta_version += u64::from(n.has_links() && is_stored && !f.copies_base);
                 self.abort_flush(n, f)
@@ -117,14 +123,15 @@ impl Ctx<'_> {
         }
     }
 
-    /// Takes a marker that another program wrote where a directory's marker was to be stored. The
-    /// next marker is a copy of it.
+    /// Makes a marker object that another program wrote the backing object of a directory. The
+    /// directory's next flush copies that marker, with the directory's attributes.
     fn adopt_foreign_dir_marker(&mut self, dir: InodeId, s3_key: &str, etag: &str) -> FsResult<()> {
         let mut n = self.read().inode(dir)?;
         let (etag, key) = (etag.to_owned(), s3_key.to_owned());
         let old = n.layout.backing.replace(Backing { key, etag, length: 0, limit: 0 });
         n.set_foreign(true);
-        // Its metadata doesn't have the directory's attributes.
+        // The other program's marker lacks the directory's attributes, so they must be uploaded
+        // again.
         n.stored_meta = 0;
         if let Some(old) = old.filter(|old| old.key != s3_key) {
             self.release_key(&old.key, dir)?;
@@ -134,7 +141,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Makes the stored object the inode's backing, and deletes the old object (I6).
+    /// Makes a newly uploaded object the inode's backing object. If the old object is at another
+    /// key, schedules its delete (I6).
     fn commit(&mut self, mut n: LoadedInode, f: Flush, etag: &str, length: u64) -> FsResult<()> {
         let old = n.layout.backing.take();
         let old_content = n.layout.content;
@@ -164,7 +172,8 @@ impl Ctx<'_> {
             old_valid_bytes: f.old_valid_bytes,
             alloc_limit: n.end_offset_on_nodes(),
         };
-        // The old key's state follows from the inode's record: write it before the record changes.
+        // Release the old key before saving the inode, because the key's expected etag is read from
+        // the saved record.
         let moved_from = old.filter(|b| b.key != f.key);
         if let Some(b) = &moved_from {
             self.release_key(&b.key, id)?;

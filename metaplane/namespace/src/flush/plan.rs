@@ -13,22 +13,26 @@ use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::xattr::Xattrs;
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult};
 
-/// The content of an object that is about to be stored.
+/// The bytes and attributes of an object that a flush is about to upload, and where the bytes come
+/// from.
 pub(crate) struct ObjectContent {
     pub(crate) attr: Attr,
     pub(crate) xattrs: Xattrs,
-    /// Where the clean bytes are.
+    /// The file's layout, which says where its clean bytes are: in an S3 object, or in inline data.
     pub(crate) layout: FileLayout,
-    /// All bytes, if the state has them.
+    /// The object's complete content, if the state machine has it: inline data, or the target of a
+    /// symbolic link.
     pub(crate) target: Option<Vec<u8>>,
     pub(crate) length: u64,
     /// Whether data nodes upload the bytes.
     pub(crate) is_uploaded_by_nodes: bool,
-    /// Whether S3 copies the clean object.
+    /// Whether the new object is a server-side copy of the existing backing object.
     pub(crate) is_copied_by_s3: bool,
-    /// For a file with several names: the version that all their objects are marked with.
+    /// For a file with hard links: the version that is written into the objects of all its names,
+    /// to recognise them as one file.
     pub(crate) link: Option<LinkVersion>,
-    /// Whether the clean object has headers or metadata of other programs (R76).
+    /// Whether the existing backing object has headers or metadata from other programs, which the
+    /// new object must keep (R76).
     pub(crate) foreign: bool,
 }
 
@@ -39,8 +43,9 @@ impl ObjectContent {
             FileKind::Directory | FileKind::HardLink => 0,
             _ => n.target.len() as u64,
         };
-        // The leader itself writes empty files, symbolic links and markers. Data nodes upload a
-        // file if some of it is dirty, or if the base isn't exactly the file.
+        // The leader itself uploads empty files, symbolic links and directory markers. Data nodes
+        // upload a file if it has dirty data, or if its backing object isn't exactly the file's
+        // content.
         let whole_base =
             n.layout.backing.as_ref().is_some_and(|b| b.length == n.size && b.limit >= b.length);
         let is_long = n.is_file() && n.size > 0;
@@ -55,25 +60,26 @@ impl ObjectContent {
             target: n.kind.is_inline().then(|| n.target.clone()),
             length,
             is_uploaded_by_nodes,
-            // A marker of another program may have content, which a copy keeps.
+            // A directory marker from another program may have a body. Copying the marker keeps
+            // that body.
             is_copied_by_s3: (is_long && !is_uploaded_by_nodes) || (n.is_dir() && foreign),
             foreign,
         }
     }
 }
 
-/// The source for the object of a further name.
+/// Where the content for a hard link's own S3 object comes from.
 enum HardLinkSource {
-    /// The file's object, or bytes that the leader writes.
+    /// A copy of the linked file's object, or bytes that the leader uploads itself.
     Stored(Box<ObjectContent>),
-    /// The file must be stored first.
+    /// The linked file has no usable object yet, and must be flushed first.
     Unstored(InodeId),
-    /// The file's data was lost with a node: there is nothing to store.
+    /// The linked file's data was lost with a data node, so there is nothing to upload.
     Lost,
 }
 
 impl Reader<'_> {
-    /// The source for the object of a further name of `file`.
+    /// Determines where the content for the S3 object of a hard link to `file` comes from.
     fn link_source(&self, file: InodeId) -> FsResult<HardLinkSource> {
         let Some(n) = self.find_inode(file)? else { return Ok(HardLinkSource::Unstored(file)) };
         if n.lost {
@@ -86,7 +92,8 @@ impl Reader<'_> {
         }
         match n.layout.backing.as_ref().filter(|_| !n.base_lost) {
             Some(b) if n.attrs_complete => {
-                // The copy has the file as last stored. Later writes come with the next store.
+                // The link's object copies the file as it was last uploaded. Later writes reach the
+                // link after the file's next flush.
                 (content.attr.size, content.length, content.is_copied_by_s3) =
                     (b.length, b.length, b.length > 0);
                 content.link = Some(n.link_version(n.layout.content, n.stored_meta));
@@ -98,8 +105,9 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    /// Dirty(g) → Sealing(g). Skips inodes that aren't dirty, whose attributes are unknown, or that
-    /// have pending truncates: a seal would report bytes that were truncated.
+    /// Begins the flush of each inode, which goes from `Dirty` to `Sealing`. Skips inodes that
+    /// aren't dirty, or whose attributes are unknown. Also skips inodes with pending truncates,
+    /// because a seal would report bytes that were truncated.
     pub(crate) fn flush_begin(
         &mut self,
         inodes: &[InodeId],
@@ -108,8 +116,8 @@ impl Ctx<'_> {
         let mut tickets = Vec::new();
         for &id in inodes {
             let Some(mut n) = self.read().find_inode(id)? else { continue };
-            // An inode without a key is stored only to free its old key, or to free space on its
-            // node (R89).
+            // An inode without an S3 key (unlinked, or in a job) is uploaded only to a temporary
+            // key: to free its old key, or to free space on its data node (R89).
             let wanted = match n.phase {
                 _ if n.is_in_job() && !n.may_hold_dirty_data() => false,
                 Phase::Dirty => n.dirty_queue_position().is_some() || via_temporary,
@@ -121,8 +129,8 @@ impl Ctx<'_> {
                 || id == InodeId::ROOT
                 || !n.attrs_complete
                 || !n.layout.truncates.is_empty()
-                // The file's inline data is still to come, and an empty object would take its
-                // place.
+                // A batch may still bring the file's inline data. Flushing now would upload an
+                // empty object instead.
                 || n.awaits_inline_data() && self.read().covering_of(&n, Default::default())?.is_some()
             {
                 continue;
@@ -157,7 +165,8 @@ impl Ctx<'_> {
         Ok(tickets)
     }
 
-    /// All primaries sealed. Plans the stores, and logs each nonce before its request is sent.
+    /// Plans the upload of each inode whose generation all primaries have sealed. Logs each
+    /// upload's nonce, which must happen before the request is sent to S3.
     pub(crate) fn flush_sealed(&mut self, seals: &[SealedInode]) -> FsResult<Vec<FlushPlan>> {
         seals.iter().map(|s| self.plan_upload(s)).collect()
     }
@@ -169,8 +178,8 @@ impl Ctx<'_> {
             _ => return Ok(FlushPlan::Gone),
         };
         if f.needs_seal {
-            // Acknowledged bytes that no commit reported yet belong to the object: nodes drop clean
-            // data past its end.
+            // Grow the file to include acknowledged writes that no client has reported yet.
+            // Otherwise data nodes would drop these bytes, as clean data beyond the object's end.
             n.merge_end_offset(s.generation, s.high_water);
         }
         f.fence = false;
@@ -191,7 +200,8 @@ impl Ctx<'_> {
             return Ok(FlushPlan::Clean);
         }
         if needs_lost_base(&n) {
-            // The inode stays in Sealing: if the leader dies, the next one aborts the flush.
+            // The inode stays in `Sealing` while its dirty ranges are saved. If the leader dies
+            // meanwhile, the next leader aborts the flush.
             let plan = StorePlan {
                 inode: n.id,
                 generation: f.generation,
@@ -216,7 +226,8 @@ impl Ctx<'_> {
             None if n.has_inline_data() => {
                 let mut all = ObjectContent::of(&n, has_data, self.read().xattrs(&n)?);
                 all.layout = self.read().layout_of(&n)?;
-                // R142: without a write or a truncate, the inline data is the whole file.
+                // If the file was never written or truncated, its inline data is the whole content,
+                // and the leader uploads it without the data nodes (R142).
                 all.is_uploaded_by_nodes = f.needs_seal;
                 all.target = (!f.needs_seal).then(|| all.layout.inline_data.0.clone());
                 all
@@ -282,7 +293,8 @@ impl Ctx<'_> {
             in_parts: form == UploadForm::Parts,
             expires_s: None,
         };
-        // If the PUT is lost, deletes and some stores of its key wait until it has expired (R33).
+        // Give a single PUT a short expiry: if its reply is lost, deletes and some uploads of the
+        // key must wait until it has expired (R33).
         plan.expires_s = s.expires_s.filter(|_| {
             matches!(plan.upload_method(), UploadMethod::LeaderPut | UploadMethod::Put)
         });
@@ -298,8 +310,9 @@ impl Ctx<'_> {
         Ok(FlushPlan::Store(Box::new(plan)))
     }
 
-    /// Marks an inode whose object blocks a key as dirty, so that the object moves to its path's
-    /// key even before the walk of a directory rename reaches the inode.
+    /// Marks an inode as dirty because its object occupies an S3 key that another file needs. Its
+    /// flush then moves the object away, without waiting for the traversal after a directory
+    /// rename.
     fn mark_blocker_dirty(&mut self, id: InodeId) -> FsResult<()> {
         let now = self.now;
         let Some(mut n) = self.read().find_inode(id)? else { return Ok(()) };
@@ -310,7 +323,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Seals failed or took too long: Sealing(g) → Dirty(g+1).
+    /// Aborts flushes whose seals failed or timed out. Each inode goes from `Sealing` back to
+    /// `Dirty`, in the next generation.
     pub(crate) fn flush_abort(&mut self, inodes: &[InodeId]) -> FsResult<()> {
         for &id in inodes {
             let Some(n) = self.read().find_inode(id)? else { continue };
@@ -322,7 +336,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Ends a flush without a store. The inode is dirty again, above the sealed generation.
+    /// Ends a flush that has not uploaded the inode. The inode is dirty again, in a generation
+    /// above the sealed one.
     pub(crate) fn abort_flush(&mut self, mut n: LoadedInode, f: Flush) -> FsResult<()> {
         n.phase = Phase::Dirty;
         if f.needs_seal {

@@ -11,16 +11,17 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::Adopt;
 use ebb_metaplane_protocol::{FsResult, Time};
 
-/// The change of a dirty inode, as far as it matters for a flush that has failed.
+/// Describes the unflushed change of a dirty inode, for reporting or reverting a flush that keeps
+/// failing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     /// When the inode became dirty.
     pub since: Time,
-    /// When it last changed.
+    /// When the inode last changed.
     pub ctime: Time,
-    /// The key of its path.
+    /// The S3 key of the inode's current path, if it has one.
     pub key: Option<String>,
-    /// Whether S3 has all its bytes, so that `Revert` loses none.
+    /// Whether S3 already has all the file's bytes, so that the command `Revert` loses no data.
     pub can_revert: bool,
 }
 
@@ -31,7 +32,7 @@ fn can_revert(n: &Inode) -> bool {
 }
 
 impl Reader<'_> {
-    /// The change of an inode. `None`: it is clean, or gone.
+    /// Describes an inode's unflushed change. `None`: the inode is clean, or doesn't exist.
     pub fn change_of(&self, inode: InodeId) -> FsResult<Option<Change>> {
         let Some(n) = self.find_inode(inode)?.filter(|n| n.phase != Phase::Clean) else {
             return Ok(None);
@@ -55,7 +56,8 @@ impl Ctx<'_> {
         let wanted = self.read().target_key(&n)?;
         let old = n.layout.backing.clone();
         if n.is_dir() {
-            // The directory stays for its files, without a marker of its own.
+            // Keep the directory, because it may contain files. Only give up its marker object, if
+            // that is at an old key.
             let left = old.as_ref().filter(|b| Some(&b.key) != wanted.as_ref());
             if let Some(left) = left {
                 self.clear_key_owner(&left.key, inode)?;
@@ -65,7 +67,8 @@ impl Ctx<'_> {
             n.phase = Phase::Clean;
             self.save(n)?;
         } else {
-            // As if another program had removed the object: the name goes, and no delete follows.
+            // Handle the file as if another program had deleted its object: the name is removed,
+            // and no delete is sent to S3.
             let old_etag = old.as_ref().map(|b| b.etag.clone());
             self.apply_outside_change(&Adopt {
                 inode,
@@ -74,14 +77,16 @@ impl Ctx<'_> {
                 object: None,
             })?;
         }
-        // A file that the rename has replaced still has its object, too.
+        // Also cancel the delete at the new key: a file that the rename has replaced still has its
+        // object there.
         wanted
             .into_iter()
             .chain(old.map(|b| b.key))
             .try_for_each(|key| self.forget_unowned_object(&key))
     }
 
-    /// Forgets that the object at a key is ours, unless an inode owns it.
+    /// Forgets that this cluster wrote the object at an S3 key, and cancels its delete. Does
+    /// nothing if an inode owns the object, or a request is in flight.
     fn forget_unowned_object(&mut self, s3_key: &str) -> FsResult<()> {
         let Some(mut state) = self.read().key_state(s3_key)? else { return Ok(()) };
         if state.attempt.is_some() || self.read().owner_of(s3_key)?.is_some() {

@@ -1,5 +1,6 @@
-//! Directory renames (PROTOCOL §9). The tree changes in O(1). Then a resumable walk finds the
-//! inodes whose objects are no longer at the keys of their paths.
+//! Directory renames (PROTOCOL §9). The rename itself changes the tree in O(1). Then a resumable
+//! traversal of the subtree (a [`Walk`]) marks the inodes as dirty whose S3 objects are still at
+//! the old keys.
 
 use crate::Reader;
 use crate::state::counters::Counter;
@@ -9,36 +10,38 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::job::RESERVED;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Position of a walk over a subtree: the directories from its root down, each with the last
-/// visited name.
+/// The position of a resumable depth-first traversal of a subtree: the directories from the
+/// subtree's top down, each with the last visited name.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Walk(pub(crate) Vec<(InodeId, Vec<u8>)>);
 
 impl Walk {
-    /// A walk over everything below a directory.
+    /// Starts a traversal of everything below a directory.
     pub fn below(dir: InodeId) -> Self {
         Self(vec![(dir, Vec::new())])
     }
-    /// Whether the walk has ended.
+    /// Whether the traversal has visited the whole subtree.
     pub fn is_done(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-/// A renamed directory whose subtree isn't completely checked yet.
+/// A directory rename whose subtree is still being traversed, to find the S3 objects that must move
+/// to new keys.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct DirRename {
     pub(crate) dir: InodeId,
-    /// Prefix of the keys before the rename.
+    /// The directory's S3 key prefix before the rename.
     pub(crate) old_prefix: String,
-    /// The last checked key; `None` once all are checked.
+    /// The last S3 key under the old prefix that was checked for deletion, without the prefix.
+    /// `None` once all are checked.
     pub(crate) keys_after: Option<String>,
     pub(crate) walk: Walk,
 }
 
 impl Reader<'_> {
-    /// Visits up to `limit` more entries. Returns the inodes that have these names as their own. A
-    /// walk from the root leaves `.ebb` out.
+    /// Continues a traversal by up to `limit` directory entries, and returns their inodes. For a
+    /// hard link, that is the link's hidden inode. `.ebb` in the root directory is skipped.
     pub(crate) fn continue_walk(&self, walk: &mut Walk, limit: usize) -> FsResult<Vec<InodeId>> {
         let mut seen = Vec::new();
         while seen.len() < limit {
@@ -64,12 +67,13 @@ impl Reader<'_> {
         Ok(seen)
     }
 
-    /// Number of the last directory rename.
+    /// Returns the serial number of the most recent directory rename.
     pub fn last_move(&self) -> FsResult<u64> {
         self.counter(Counter::NextMove)
     }
 
-    /// Whether the walks of all directory renames up to this one have ended.
+    /// Whether all directory renames up to the serial number `last` have had their subtrees
+    /// traversed, so that each affected inode is marked as dirty.
     pub fn is_moved(&self, last: u64) -> FsResult<bool> {
         match self.scan_prefix(&[DIR_RENAME_TABLE], None, 1).pop() {
             Some((oldest, _)) => Ok(u64_at(&oldest, 1)? > last),
@@ -77,7 +81,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Number of directory renames whose walk hasn't ended.
+    /// Returns the number of directory renames whose subtrees are not completely traversed yet.
     pub fn pending_moves(&self) -> FsResult<u64> {
         self.counter(Counter::Moves)
     }
@@ -97,7 +101,7 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Does one bounded step for the oldest directory rename.
+    /// Continues the oldest unfinished directory rename by up to `limit` S3 keys or inodes.
     pub(crate) fn advance_dir_rename_walk(&mut self, limit: u32) -> FsResult<()> {
         let Some((k, v)) = self.read().scan_prefix(&[DIR_RENAME_TABLE], None, 1).pop() else {
             return Ok(());
@@ -105,7 +109,8 @@ impl Ctx<'_> {
         let mut m: DirRename = codec::decode(&v).map_err(|_| corrupt("move"))?;
         let limit = limit.clamp(1, 10_000) as usize;
         if let Some(after_key) = m.keys_after.take() {
-            // First, keys under the old prefix without an owner: their names are gone.
+            // First phase: check the S3 keys under the old prefix. No path has these keys any more,
+            // so objects without an owning inode must be deleted.
             let prefix = key(KEY_STATE_TABLE, &[m.old_prefix.as_bytes()]);
             let from = key(KEY_STATE_TABLE, &[m.old_prefix.as_bytes(), after_key.as_bytes()]);
             let from = if after_key.is_empty() { from } else { after(&from) };

@@ -21,16 +21,18 @@ use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::flush::{IngestAttrs, IngestObject, More, Notice};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
 
-/// A file that would be given up.
+/// Describes a file that `ebb node abandon` would give up, because the lost node may have the only
+/// copy of some of its bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GivenUp {
-    /// The inode.
+    /// The file's inode id.
     pub inode: InodeId,
-    /// Whether it has a name.
+    /// Whether the file has a name; false if it is unlinked or a tmpfile.
     pub named: bool,
-    /// Its size, as its writers reported it.
+    /// The file's size in bytes, as its writers reported it.
     pub size: u64,
-    /// Size of its last object in S3, or of its inline data; `None`: it has neither.
+    /// The size in bytes that the file would revert to: that of its last S3 object, or of its
+    /// inline data. `None`: it has neither.
     pub stored: Option<u64>,
 }
 
@@ -39,7 +41,8 @@ pub(crate) fn lost() -> FsError {
     FsError::Io("its data is lost: remove or overwrite it".into())
 }
 
-/// The object that a file goes back to. A job's file never goes back to an older version (R91).
+/// Returns the S3 object that a file reverts to if its dirty data is lost. `None` for a job's file,
+/// which never reverts to an older version (R91).
 fn base_of(n: &Inode) -> Option<&ebb_dataplane_protocol::Backing> {
     n.layout.backing.as_ref().filter(|_| !n.base_lost && !n.is_in_job())
 }
@@ -49,7 +52,8 @@ fn reverts_to_inline_data(n: &Inode) -> bool {
 }
 
 impl Reader<'_> {
-    /// The effect of giving an inode up; `None`: the inode doesn't exist.
+    /// Describes what a file would lose if its dirty data were abandoned. `None`: the inode doesn't
+    /// exist.
     pub fn given_up(&self, inode: InodeId) -> FsResult<Option<GivenUp>> {
         Ok(self.find_inode(inode)?.map(|n| GivenUp {
             inode,
@@ -61,23 +65,24 @@ impl Reader<'_> {
         }))
     }
 
-    /// `None` unless the store belonged to an abandoned node. Otherwise says whether that node was
-    /// the only member of any group.
+    /// If this store id belonged to an abandoned data node, returns whether that node was the only
+    /// member of any placement group. Otherwise returns `None`.
     pub(crate) fn abandoned_store_had_groups(&self, store: u128) -> Option<bool> {
         self.0
             .get(&key(ABANDONED_STORE_TABLE, &[&store.to_be_bytes()]))
             .map(|groups| *groups != be(0))
     }
 
-    /// Groups whose only in-sync member is on this node.
+    /// Returns the placement groups whose only in-sync member is on this data node.
     fn groups_only_on_node(&self, node: NodeId) -> FsResult<Vec<PgId>> {
         Ok(self.map()?.only_on(node).map(|(pg, _)| pg).collect())
     }
 }
 
 impl Ctx<'_> {
-    /// Gives up the inodes of which `node`, cut off at `cut_off`, may have the only copy. Skips an
-    /// inode whose upload to S3 isn't settled yet.
+    /// Abandons those of `inodes` whose dirty data may exist only on the lost `node`. `cut_off` is
+    /// the number of commands that were applied when the node's lease ended. Skips an inode whose
+    /// upload to S3 is still in flight.
     pub(crate) fn abandon_inodes(
         &mut self,
         node: NodeId,
@@ -97,7 +102,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Replaces a file that has lost bytes by its last object, or marks it as *lost*.
+    /// Gives up a file's dirty data: replaces the file by a new inode with its last S3 object or
+    /// its inline data. If it has neither, the new inode is marked as lost, and can't be opened.
     pub(crate) fn abandon_inode(&mut self, id: InodeId) -> FsResult<()> {
         let Some(mut n) = self.read().find_inode(id)? else { return Ok(()) };
         if matches!(n.phase, Phase::Flushing(_)) || n.is_moving() {
@@ -124,7 +130,8 @@ impl Ctx<'_> {
         let elsewhere = self.take_object_in_other_shard(id)?;
         match n.layout.backing.take() {
             Some(b) if n.is_in_job() => self.release_key(&b.key, id)?,
-            // The object stays: it belongs to the new inode, or another program wrote it.
+            // Don't delete the S3 object: either the new inode takes it over, or another program
+            // wrote it.
             Some(b) => self.clear_key_owner(&b.key, id)?,
             None => {}
         }
@@ -139,7 +146,8 @@ impl Ctx<'_> {
                     gid: owner.gid,
                     mtime,
                     more: More::None,
-                    // The attributes from when that object was stored: a HEAD returns them.
+                    // A later HEAD request restores the attributes that were uploaded with the
+                    // object.
                     complete: false,
                     foreign: false,
                 };
@@ -174,7 +182,8 @@ impl Ctx<'_> {
         if linked {
             self.relink(id, new)?;
             if !self.read().inode(new)?.lost {
-                // The objects of its further names may have attributes that were given up.
+                // Copy the objects of the file's hard links again: they may carry attributes of the
+                // abandoned version.
                 self.mark_links_dirty(new, self.now)?;
             }
         }
@@ -197,8 +206,9 @@ impl Ctx<'_> {
         }
     }
 
-    /// Removes a node for good: its groups have no member, and its store is refused from now on.
-    /// Refused while the node may have the only copy of any data.
+    /// Removes an abandoned data node from the cluster map for good, and refuses its store from now
+    /// on. Placement groups that were only on this node are left without a member. Fails while the
+    /// node may have the only copy of any data.
     pub(crate) fn remove_node(&mut self, node: NodeId, cut_off: u64) -> FsResult<()> {
         let mut map = self.read().map()?;
         let Some(at) = map.nodes.iter().position(|n| n.id == node) else { return Ok(()) };
@@ -233,7 +243,7 @@ impl Ctx<'_> {
 }
 
 impl Inode {
-    /// Refuses to read the content of a lost file.
+    /// Fails with EIO if the file's data was lost.
     pub(crate) fn refuse_if_lost(&self) -> FsResult<()> {
         if self.lost { Err(lost()) } else { Ok(()) }
     }

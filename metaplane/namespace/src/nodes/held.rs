@@ -1,11 +1,13 @@
-//! For each placement group, the inodes whose bytes may be missing in S3 (PROTOCOL R23, R24). This
-//! table decides whether the only member of a group may be replaced when it is cut off.
+//! An index of the inodes that may have dirty data in each placement group (PROTOCOL R23, R24). It
+//! decides whether the only member of a placement group may be replaced when that member is
+//! unreachable.
 //!
-//! [`Ctx::save`] maintains the table, so no change of an inode can bypass it. An inode is listed
-//! for the group of each stripe below its allocation limit, exactly while a grant above its clean
-//! generation exists (I2), with or without a name. The value is the machine's sequence when the
-//! inode was first listed. A grant from after the cut-off can't have been used at the lost node.
-//! The leader knows the leases, and says when a node was cut off.
+//! [`Ctx::save`] maintains the index, so no change of an inode can bypass it. An inode is listed
+//! for the placement group of each stripe below its allocation limit, exactly while a grant above
+//! its clean generation exists (I2), with or without a name. The value is the sequence number of
+//! the command that first listed the inode. A grant that was issued after the node's lease ended
+//! can't have been used on that node. The leader knows the leases, and passes that point as
+//! `cut_off`.
 
 use crate::Reader;
 use crate::state::counters::Counter;
@@ -15,11 +17,12 @@ use ebb_dataplane_protocol::{CoreRef, InodeId, PgCount, PgEpoch, PgId, StripeInd
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::BTreeSet;
 
-/// Entries of a group that one step reads.
+/// Number of index records of a placement group that one scan of the store reads.
 const RECORDS_PER_SCAN: usize = 1_000;
 
 impl Inode {
-    /// End of the range whose bytes only nodes may have; `None`: S3 has all of it.
+    /// Returns the end offset of the range in which data nodes may have dirty data of the file.
+    /// `None`: they have no dirty data.
     pub(crate) fn dirty_end_offset(&self) -> Option<u64> {
         self.may_hold_dirty_data().then_some(self.alloc_limit)
     }
@@ -29,8 +32,8 @@ fn pg_inode_key(pg: PgId, inode: InodeId) -> Vec<u8> {
     key(PG_DIRTY_INODE_TABLE, &[&pg.0.to_be_bytes(), &be(inode.0)])
 }
 
-/// The groups of a file's stripes below `limit`. The work is bounded by the stripes of the largest
-/// file.
+/// Returns the placement groups of a file's stripes below the offset `limit`. The loop is bounded
+/// by the number of stripes of the largest possible file.
 fn groups_of_stripes(inode: InodeId, limit: Option<u64>, count: PgCount) -> BTreeSet<PgId> {
     let stripes = limit.map_or(0, StripeIndex::count_for);
     let mut found = BTreeSet::new();
@@ -44,14 +47,16 @@ fn groups_of_stripes(inode: InodeId, limit: Option<u64>, count: PgCount) -> BTre
 }
 
 impl Reader<'_> {
-    /// How files are spread over placement groups.
+    /// Returns the cluster's number of placement groups and pools, which decides how stripes are
+    /// mapped to groups.
     pub(crate) fn pg_count(&self) -> FsResult<PgCount> {
         let raw = u16::try_from(self.counter(Counter::PgCount)?).ok();
         raw.and_then(PgCount::of_raw).ok_or_else(|| corrupt("group count"))
     }
 
-    /// Inodes after `after_inode` of which a group's lost member may have the only copy of bytes,
-    /// if it was cut off at the machine's sequence `cut_off`.
+    /// Returns up to `limit` inodes after `after_inode` whose dirty data may exist only on the lost
+    /// member of a placement group. `cut_off` is the number of commands that were applied when that
+    /// member's lease ended.
     pub fn held_in(
         &self,
         pg: PgId,
@@ -77,7 +82,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Groups that list an inode.
+    /// Returns the placement groups that may have dirty data of an inode.
     pub(crate) fn groups_with_dirty_data(&self, n: &Inode) -> FsResult<BTreeSet<PgId>> {
         Ok(match self.pg_count()? {
             count if count.total() == 0 => BTreeSet::new(),
@@ -85,7 +90,8 @@ impl Reader<'_> {
         })
     }
 
-    /// Whether [`Reader::held_in`] returns an inode.
+    /// Whether a placement group may have dirty data of an inode, from a write grant with a command
+    /// sequence number up to `cut_off`.
     pub(crate) fn had_dirty_data_at(
         &self,
         pg: PgId,
@@ -98,22 +104,24 @@ impl Reader<'_> {
         }
     }
 
-    /// Whether a group may have bytes of an inode that S3 doesn't have.
+    /// Whether a placement group may have dirty data of an inode.
     pub fn may_hold(&self, pg: PgId, inode: InodeId) -> FsResult<bool> {
         self.had_dirty_data_at(pg, inode, u64::MAX)
     }
 
-    /// Whether a group's lost member may be replaced: S3 has every byte that the member, cut off at
-    /// `cut_off`, ever acknowledged.
+    /// Whether the lost member of a placement group can be replaced without data loss: S3 has every
+    /// byte that the member acknowledged. `cut_off` is the number of commands that were applied
+    /// when its lease ended.
     pub fn may_replace_member(&self, pg: PgId, cut_off: u64) -> FsResult<bool> {
         Ok(self.held_in(pg, cut_off, None, 1)?.is_empty())
     }
 }
 
 impl MapEditor<'_> {
-    /// Replaces the lost member of a group (R23, R24). One command both checks for data that only
-    /// the lost node may have, and begins the new epoch. So the check sees each earlier grant, and
-    /// each later grant names a map that only the new member knows (R26).
+    /// Replaces the lost member of a placement group, unless it may have the only copy of dirty
+    /// data (R23, R24). The check and the new epoch are one command. So the check sees every
+    /// earlier grant, and every later grant requires a cluster map that only the new member has
+    /// (R26).
     pub(crate) fn replace_member(
         &mut self,
         pg: PgId,
@@ -129,7 +137,8 @@ impl MapEditor<'_> {
 }
 
 impl Ctx<'_> {
-    /// Updates the table when the range of an inode's unstored bytes has changed.
+    /// Updates the index of dirty inodes per placement group, after the end offset of an inode's
+    /// possibly dirty range has changed from `before` to `now`.
     pub(crate) fn update_pg_dirty_table(
         &mut self,
         inode: InodeId,

@@ -1,5 +1,6 @@
-//! The cluster map: nodes and placement groups. Every change names the epoch that it was decided in
-//! (I5). A node is removed only when it has no group (I8).
+//! The cluster map: data nodes and placement groups. Every change of a placement group names the
+//! epoch in which it was decided, and is refused in another epoch (I5). A node is removed only when
+//! it has no placement group (I8).
 
 use crate::Reader;
 use crate::state::counters::Counter;
@@ -10,11 +11,12 @@ use ebb_dataplane_protocol::{
 };
 use ebb_metaplane_protocol::{FsError, FsResult, NodeCall};
 
-/// The counter `ShuttingDown` of a shutdown that no leader undoes by itself (R102).
+/// The value of the counter `ShuttingDown` once `ebb down` has confirmed the shutdown. A leader no
+/// longer cancels such a shutdown by itself (R102).
 pub(crate) const SHUTDOWN_FINAL: u64 = 2;
 
-/// The stored form of the map, without the number of groups per pool, which is a setting of the
-/// cluster. Part of the format.
+/// The cluster map as it is stored; its encoding is part of the on-disk format. It omits the number
+/// of placement groups per pool, which is stored in a counter.
 #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
 struct MapRecord {
     version: MapVersion,
@@ -56,7 +58,8 @@ impl Reader<'_> {
         }
     }
 
-    /// The process of a node that registered last; older ones must stop.
+    /// Returns the boot id of the data node's process that registered last. A process of that node
+    /// with another boot id must stop.
     pub fn node_boot(&self, node: NodeId) -> FsResult<Option<u128>> {
         let Some(v) = self.0.get(&key(NODE_BOOT_TABLE, &[&be(u64::from(node.0))])) else {
             return Ok(None);
@@ -65,7 +68,8 @@ impl Reader<'_> {
         Ok(Some(u128::from_be_bytes(*bytes)))
     }
 
-    /// The name of that process. It follows the boot id in the record.
+    /// Returns the name under which a data node's latest process has registered. The name is stored
+    /// after the boot id.
     pub fn node_name(&self, node: NodeId) -> String {
         let record = self.0.get(&key(NODE_BOOT_TABLE, &[&be(u64::from(node.0))]));
         let name = record.as_ref().and_then(|v| v.get(size_of::<u128>()..));
@@ -77,7 +81,8 @@ pub(crate) fn refused<T>(why: impl Into<String>) -> FsResult<T> {
     Err(FsError::Invalid(why.into()))
 }
 
-/// Checks that the map has a core, and that the core may hold a group (R92).
+/// Checks that a core exists in the cluster map, and may be a member of a placement group. A memory
+/// node may only hold the groups of the memory pool (R92).
 pub(crate) fn may_hold(map: &ClusterMap, core: CoreRef, pg: PgId) -> FsResult<()> {
     match map.address(core) {
         Some(_) if map.is_in_memory(core.node) && !map.is_for_memory(pg) => {
@@ -112,7 +117,8 @@ impl MapEditor<'_> {
         let mut map = self.read().map()?;
         let found = map.nodes.iter().find(|n| n.store == *store).map(|n| n.id);
         if let Some(former) = known_as.filter(|id| Some(*id) != found) {
-            // R100: the node couldn't use a new id with this store.
+            // The node's store carries an id that the cluster map doesn't have for it. The node
+            // can't use a new id with the old store, so refuse it (R100).
             return Err(FsError::NotPermitted(format!(
                 "node {former} was removed, or belongs to metadata that was lost: wipe its directory, \
                  then it joins as a new one"
@@ -147,7 +153,8 @@ impl MapEditor<'_> {
         }
         if self.read().node_boot(id)?.is_some_and(|known| known != *boot) {
             self.handle_node_restart(id)?;
-            // R136: the process that was to leave has ended, and the cluster may need this one.
+            // `Leaving` applied to the node's previous process. Set the restarted node to
+            // `Draining`, so that it can be activated again if needed (R136).
             if map.node(id).is_some_and(|n| n.state == NodeState::Leaving) {
                 self.change_node_state(id, NodeState::Draining)?;
             }
@@ -158,7 +165,8 @@ impl MapEditor<'_> {
     }
 
     pub(crate) fn set_node_state(&mut self, node: NodeId, state: NodeState) -> FsResult<()> {
-        // R136: the planner may have decided before the node was told to leave.
+        // A leaving node can only become `Gone`. Ignore other states, which the controller may have
+        // chosen before the node was told to leave (R136).
         let leaves = self.read().map()?.node(node).is_some_and(|n| n.state == NodeState::Leaving);
         if leaves && state != NodeState::Gone {
             return Ok(());
@@ -172,7 +180,8 @@ impl MapEditor<'_> {
             return refused(format!("node {node} still holds placement groups"));
         }
         let Some(at) = map.nodes.iter().position(|n| n.id == node) else {
-            // Removed nodes aren't in the map: a repeated command has nothing to do.
+            // A removed node is no longer in the cluster map, so a repeated command to remove it
+            // succeeds without effect.
             let is_done = matches!(state, NodeState::Gone | NodeState::Leaving);
             return if is_done { Ok(()) } else { refused("no such node") };
         };
@@ -210,7 +219,8 @@ impl MapEditor<'_> {
         }
     }
 
-    /// The controller chose a number of nodes.
+    /// Sets the desired number of data nodes that automatic sizing has chosen. Fails if automatic
+    /// sizing is off.
     pub(crate) fn resize(&mut self, nodes: u32) -> FsResult<()> {
         if self.read().counter(Counter::Sizing)? == 0 {
             return refused("automatic sizing is off");
@@ -224,7 +234,8 @@ impl MapEditor<'_> {
         let Some(entry) = map.pgs.get_mut(usize::from(pg.0)) else {
             return refused("no such group");
         };
-        // The next map shows that the group moves, whenever it comes.
+        // The map's version isn't raised: nodes and clients see the flag with the next version,
+        // whenever that comes.
         entry.moving = true;
         self.put_map(&map);
         Ok(())
@@ -234,8 +245,8 @@ impl MapEditor<'_> {
         self.change_members(pg, from, members, false)
     }
 
-    /// Sets the members of a group, in a new epoch. `unknown_windows`: they don't know which writes
-    /// were applied (R27).
+    /// Sets the members of a placement group, and starts a new epoch. `unknown_windows`: the new
+    /// members lack the record of applied writes that detects retries (R27).
     pub(crate) fn change_members(
         &mut self,
         pg: PgId,

@@ -14,13 +14,15 @@ use crate::state::tables::MapEditor;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, MapVersion, NodeId, PgEntry, PgEpoch, PgId};
 use ebb_metaplane_protocol::FsResult;
 
-/// Changes of a group's entry.
+/// Changes to a placement group's entry in the cluster map.
 pub(crate) trait Members {
-    /// Removes a node from a group that has in-sync members on other nodes.
+    /// Removes a data node's cores from the placement group, provided that it has an in-sync member
+    /// on another node.
     fn remove_node_members(&mut self, node: NodeId, version: MapVersion);
 }
 
-/// Starts a new epoch, which ends any move that began in the old one.
+/// Starts a new epoch of a placement group. That also cancels any move of the group to another
+/// node.
 fn begin_next_epoch(entry: &mut PgEntry) {
     entry.epoch = PgEpoch(entry.epoch.0 + 1);
     entry.moving = false;
@@ -42,7 +44,8 @@ impl Members for PgEntry {
 }
 
 impl Reader<'_> {
-    /// The wanted number of members of each group, and the in-sync ones that writes need.
+    /// Returns the desired number of members of each placement group, and the number of in-sync
+    /// members that a write needs.
     pub fn replication(&self) -> FsResult<(u8, u8)> {
         let get = |c| Ok(self.counter(c)?.clamp(1, u64::from(u8::MAX)) as u8);
         Ok((get(Counter::Replicas)?, get(Counter::MinInSync)?))
@@ -57,7 +60,8 @@ impl MapEditor<'_> {
         self.kv.set_counter(Counter::Replicas, u64::from(replicas));
         self.kv.set_counter(Counter::MinInSync, u64::from(min_in_sync));
         let mut map = self.read().map()?;
-        // Groups of other pools have their own numbers.
+        // Change only the default pool: the placement groups of other pools have their own
+        // `min_in_sync`.
         let own = usize::from(map.pg_count().per_pool());
         if map.pgs.iter().take(own).any(|e| e.min_in_sync.max(1) != min_in_sync) {
             map.pgs.iter_mut().take(own).for_each(|e| e.min_in_sync = min_in_sync);
@@ -67,7 +71,8 @@ impl MapEditor<'_> {
         Ok(())
     }
 
-    /// Changes one group, as decided at epoch `from`: new epoch, new map.
+    /// Applies `change` to one placement group, in a new epoch and a new version of the cluster
+    /// map. Fails unless the group is still at epoch `from`.
     fn change_group(
         &mut self,
         pg: PgId,
@@ -79,7 +84,7 @@ impl MapEditor<'_> {
         let Some(entry) = map.pgs.get_mut(usize::from(pg.0)) else {
             return refused("no such group");
         };
-        // R43: a late command was decided for other members.
+        // Refuse a command from an older epoch: it was decided for other members (R43).
         if entry.epoch != from {
             return refused(format!("group {pg} is at epoch {}, not {from}", entry.epoch));
         }
@@ -90,7 +95,8 @@ impl MapEditor<'_> {
         Ok(())
     }
 
-    /// Cancels a move.
+    /// Cancels the move of a placement group to another node, by starting a new epoch with the same
+    /// members.
     pub(crate) fn cancel_pg_move(&mut self, pg: PgId, from: PgEpoch) -> FsResult<()> {
         self.change_group(pg, from, |_, _| Ok(()))
     }
@@ -175,8 +181,9 @@ impl MapEditor<'_> {
         })
     }
 
-    /// Handles the restart of a node's process. The new process doesn't know which members the old
-    /// one waited for, nor what it had asked for (R45).
+    /// Begins a new primary term in each replicated placement group whose primary is on a restarted
+    /// node. The new process doesn't know which backups the old one waited for, nor which
+    /// membership changes it had requested (R45).
     pub(crate) fn handle_node_restart(&mut self, node: NodeId) -> FsResult<()> {
         let map = self.read().map()?;
         let leads = |e: &PgEntry| e.has_backups() && e.primary().is_some_and(|p| p.node == node);
@@ -186,9 +193,9 @@ impl MapEditor<'_> {
         Ok(())
     }
 
-    /// Begins a new primary term in each group of which the core is the primary. Makes a new map
-    /// even if there is no such group, because the core needs a new map before it may forget
-    /// minimum generations (R96).
+    /// Begins a new primary term in each placement group whose primary is `core`. Raises the
+    /// cluster map's version even if there is no such group, because the core needs a new map
+    /// before it may forget its minimum generations (R96).
     pub(crate) fn new_primary_term(&mut self, core: CoreRef, from: MapVersion) -> FsResult<()> {
         let map = self.read().map()?;
         if map.version != from {

@@ -1,4 +1,5 @@
-//! Notices for primaries, kept until every primary has acknowledged them.
+//! The queue of *notices*: messages that tell primaries of a finished or aborted flush, a truncate,
+//! a deleted file, or a fence. A notice is kept until every primary concerned has acknowledged it.
 
 use crate::Reader;
 use crate::state::counters::Counter;
@@ -8,8 +9,9 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::flush::Notice;
 
 impl Reader<'_> {
-    /// Notices after id `after_id`, oldest first. The fence of an inode with pending truncates is
-    /// left out: its seal would report bytes that were truncated.
+    /// Returns up to `limit` queued messages for primaries, with ids above `after_id`, oldest
+    /// first. Skips the fence of an inode with pending truncates, because its seal would report
+    /// bytes that were truncated.
     pub fn notices(&self, after_id: u64, limit: usize) -> FsResult<Vec<(u64, Notice)>> {
         let mut from = after(&key(NOTICE_TABLE, &[&be(after_id)]));
         let mut found = Vec::new();
@@ -34,7 +36,8 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    /// Queues a notice, unless the inode was never written or read: then no node has data of it.
+    /// Queues a message for the primaries of a file's stripes. Does nothing if the message's
+    /// `alloc_limit` is 0, because then no data node has data of the file.
     pub(crate) fn queue_primary_notice(&mut self, notice: Notice) -> FsResult<()> {
         let reach = match &notice {
             Notice::FlushDone { alloc_limit, .. }
@@ -52,8 +55,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Deletes acknowledged notices. A truncate is no longer pending when its notice is
-    /// acknowledged.
+    /// Deletes queued messages that all their primaries have acknowledged. If a message announced a
+    /// truncate, that truncate is no longer pending.
     pub(crate) fn delete_acknowledged_notices(&mut self, ids: &[u64]) -> FsResult<()> {
         for &id in ids {
             let k = key(NOTICE_TABLE, &[&be(id)]);

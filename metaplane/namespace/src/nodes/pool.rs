@@ -19,7 +19,8 @@ use ebb_metaplane_protocol::xattr::{REPLICAS, Xattrs, copies_of, copies_text};
 use ebb_metaplane_protocol::{FileKind, FsResult};
 
 impl Reader<'_> {
-    /// The copies of files made in a directory; `None`: the cluster's number.
+    /// Returns the number of copies that a directory prescribes for files created in it. `None`:
+    /// the cluster's default applies.
     pub(crate) fn replication_policy(&self, dir: &Inode) -> FsResult<Option<Copies>> {
         // Nearly no directory has a policy: this saves reading a second record.
         if !dir.has_xattrs() || !self.pg_count()?.is_pooled() {
@@ -28,7 +29,8 @@ impl Reader<'_> {
         Ok(copies_of(&self.xattrs(dir)?))
     }
 
-    /// The attributes of a new directory: the policy of its parent.
+    /// Returns the extended attributes that a new directory inherits from `parent`: only the
+    /// replication policy.
     pub(crate) fn inherited_xattrs(&self, parent: InodeId) -> FsResult<Xattrs> {
         let policy = match self.find_inode(parent)? {
             Some(parent) => self.replication_policy(&parent)?,
@@ -37,8 +39,8 @@ impl Reader<'_> {
         Ok(policy.into_iter().map(|c| (REPLICAS.to_vec(), copies_text(c).into_bytes())).collect())
     }
 
-    /// Checks whether a policy may be set on an inode, or removed. The directory must not be
-    /// delegated.
+    /// Checks whether an inode's replication policy may be set to `copies`, or removed (`None`).
+    /// The inode must not be a delegated directory.
     pub(crate) fn check_policy(&self, n: &Inode, copies: Option<Copies>) -> FsResult<()> {
         if copies.is_some() {
             if !n.is_dir() {
@@ -65,13 +67,16 @@ impl Reader<'_> {
                 "writes would wait for {needed} copies, and there are {nodes} nodes"
             ));
         }
-        // The holder of a delegation creates files without regard to a policy.
+        // A delegation must be recalled first, because its holder creates files without regard to a
+        // replication policy.
         if n.is_dir() { self.check_undelegated(n) } else { Ok(()) }
     }
 }
 
 impl MapEditor<'_> {
-    /// The pool of latency-sensitive jobs, if it is wanted and the cluster has pools. Otherwise 0.
+    /// If `is_wanted`, returns the number of the pool for latency-sensitive jobs, and creates its
+    /// placement groups if necessary. Returns the default pool, 0, otherwise or if the cluster has
+    /// only one pool.
     pub(crate) fn open_memory_pool_if(&mut self, is_wanted: bool) -> FsResult<u16> {
         if !is_wanted || !self.read().pg_count()?.is_pooled() {
             return Ok(0);
@@ -80,8 +85,9 @@ impl MapEditor<'_> {
         Ok(PgCount::MEMORY_POOL)
     }
 
-    /// Makes the groups of a pool, if they don't exist. Each begins at the primary of the
-    /// corresponding group of the cluster, so that it serves at once. The leader adds members.
+    /// Creates the placement groups of a pool, if they don't exist. Each new group starts on the
+    /// primary of the corresponding group of the default pool, so that it can serve at once. The
+    /// leader adds the other members later.
     pub(crate) fn create_pool_groups(&mut self, pool: u16) -> FsResult<()> {
         let count = self.read().pg_count()?;
         let Some(copies) = Copies::of_pool(pool).filter(|_| count.is_pooled()) else {
@@ -122,7 +128,8 @@ impl MapEditor<'_> {
 }
 
 impl Ctx<'_> {
-    /// The pool of a new inode. Makes the pool's groups if necessary.
+    /// Chooses the pool of placement groups for a new inode in `parent`. Creates the pool's
+    /// placement groups if necessary.
     pub(crate) fn pool_for(&mut self, parent: InodeId, kind: FileKind) -> FsResult<u16> {
         let inherited = self.maps().open_memory_pool_if(parent.pool() == PgCount::MEMORY_POOL)?;
         if kind != FileKind::File {

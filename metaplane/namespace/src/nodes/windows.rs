@@ -1,6 +1,6 @@
-//! The session windows of groups without a member (PROTOCOL R27, I7): the writes that the last
-//! member had applied, kept until the next member has them. The leader hands them over, before
-//! `SetPg`.
+//! Saved deduplication windows of placement groups without a member (PROTOCOL R27, I7). A window
+//! lists the client writes that the last member had applied, so that a retry isn't applied twice.
+//! The leader passes the windows to the next member, before it proposes `SetPg`.
 
 use crate::Reader;
 use crate::limits::SAVED_WINDOWS_MAX;
@@ -15,7 +15,8 @@ fn dedup_entry_key(pg: PgId, session: SessionId, sequence: Sequence) -> Vec<u8> 
 }
 
 impl Reader<'_> {
-    /// Saved entries of a group, after `after_entry`.
+    /// Returns up to `limit` saved records of writes that a placement group's last member had
+    /// applied, starting after `after_entry`.
     pub fn saved_windows(
         &self,
         pg: PgId,
@@ -66,7 +67,8 @@ impl MapEditor<'_> {
                     *live.entry(e.session).or_insert(found)
                 }
             };
-            // An ended session repeats no request: its generations are fenced (R20).
+            // Save only the writes of live sessions. A retry from an ended session is refused
+            // anyway, because its generations are fenced (R20).
             if live {
                 let chunk = be(u64::from(e.chunk.0));
                 let value = [be(e.below.0), be(e.generation.0), be(e.inode.0), chunk].concat();
@@ -76,7 +78,8 @@ impl MapEditor<'_> {
         Ok(())
     }
 
-    /// Deletes the windows of a group: its new member has them.
+    /// Deletes the saved records of applied writes of a placement group, after its new member has
+    /// received them.
     pub(crate) fn delete_dedup_windows(&mut self, pg: PgId) {
         let prefix = key(DEDUP_WINDOW_TABLE, &[&pg.0.to_be_bytes()]);
         for (k, _) in self.read().scan_prefix(&prefix, None, usize::MAX) {

@@ -3,8 +3,9 @@
 //! other names, and names the responsible shard.
 //!
 //! Every shard has its own root directory with its own names. The first shard has what exists once
-//! in a cluster, above all the cluster map. The others copy it ([`Ctx::copy_first_shard_state`]). An old copy only
-//! delays writers, because grants name the map that they were made under (PROTOCOL R26).
+//! in a cluster, above all the cluster map. The others copy it ([`Ctx::copy_first_shard_state`]).
+//! An old copy only delays writers, because grants name the map that they were made under (PROTOCOL
+//! R26).
 
 use crate::Reader;
 use crate::nodes::map::refused;
@@ -20,14 +21,15 @@ use ebb_metaplane_protocol::touches::Place;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
 
 impl Reader<'_> {
-    /// The number of this shard, and of all shards.
+    /// Returns the index of this metadata shard, and the total number of shards.
     pub fn shard(&self) -> FsResult<Shard> {
         let [own, count, ..] = self.counter(Counter::Shard)?.to_le_bytes();
         Ok(if count == 0 { Shard::ONLY } else { Shard { own, count } })
     }
 
-    /// The shard bits for the id of the `n`th inode. With one shard they have no meaning, but they
-    /// can't change: a log must give the same ids whenever it is applied.
+    /// Returns the bits that name the metadata shard in the id of the `n`th new inode. With a
+    /// single shard they have no meaning, but their formula must not change: replaying a log must
+    /// give the same ids.
     pub(crate) fn shard_bits_for_new_inode(
         &self,
         n: u64,
@@ -42,7 +44,8 @@ impl Reader<'_> {
         })
     }
 
-    /// The other shard that is responsible for a name; `None`: this one.
+    /// Returns the metadata shard that is responsible for a name in the root directory. `None`:
+    /// this shard is responsible, or `dir` isn't the root directory.
     pub(crate) fn other_shard_for_name(&self, dir: InodeId, name: &[u8]) -> FsResult<Option<u8>> {
         if dir != InodeId::ROOT {
             return Ok(None);
@@ -51,7 +54,8 @@ impl Reader<'_> {
         Ok(Some(of_name(name, shard.count)).filter(|has| *has != shard.own))
     }
 
-    /// Refuses a name of another shard.
+    /// Fails with `Elsewhere`, which redirects the client, if another metadata shard is responsible
+    /// for the name.
     pub(crate) fn check_name_in_this_shard(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
         match self.other_shard_for_name(dir, name)? {
             None => Ok(()),
@@ -59,7 +63,8 @@ impl Reader<'_> {
         }
     }
 
-    /// The error for a missing inode: it was deleted, or another shard has it.
+    /// Returns the error for an inode that this metadata shard doesn't have: `Elsewhere` if another
+    /// shard may have it, otherwise `Stale`.
     pub(crate) fn missing_inode(&self, inode: InodeId) -> FsError {
         match self.shard() {
             Ok(shard) if !shard.has_others() => FsError::Stale,
@@ -74,19 +79,22 @@ impl Reader<'_> {
         }
     }
 
-    /// Refuses a name of another shard. Returns `Again` for a name that is moving to another shard.
+    /// Fails with `Elsewhere` if another metadata shard is responsible for the name, and with
+    /// `Again` while the name's inode is moving to another shard.
     pub(crate) fn check_name_usable_here(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
         self.check_name_in_this_shard(dir, name)?;
         self.holder(dir, name)?.map_or(Ok(()), |inode| self.check_not_moving(inode))
     }
 
-    /// Refuses an operation that doesn't concern this shard alone.
+    /// Checks that all names and inodes of an operation belong to this metadata shard. Otherwise
+    /// the error redirects the client, asks for a retry, or is EXDEV.
     pub(crate) fn check_shard(&self, op: &Op) -> FsResult<()> {
         if !self.shard()?.has_others() {
             return Ok(());
         }
         if let Op::Lock { inode, .. } | Op::ReleaseLocks { inode, .. } = op {
-            // A lock needs no inode, so nothing else would notice that the file has moved.
+            // Locking doesn't otherwise read the inode. Read it here, so that the client is
+            // redirected if the file has moved to another shard.
             self.inode(*inode)?;
         }
         if let Op::Reserve { dir, .. } = op
@@ -111,7 +119,8 @@ impl Reader<'_> {
                     None => self.check_same_shard(to.dir, from.dir),
                 };
                 match beside {
-                    // The directory has just moved there: it is a rename between shards.
+                    // The source has just moved to another shard. The retry is handled as a rename
+                    // between shards.
                     Err(FsError::CrossDevice) if !touches.exchanges => {
                         Err(crate::again(crate::why::MOVED))
                     }
@@ -121,8 +130,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Refuses an operation on two inodes in different shards. If `first` is in another shard, the
-    /// error names that shard.
+    /// Checks that this metadata shard has both inodes. Fails with `Elsewhere` if another shard has
+    /// `first`, and with EXDEV if another shard has only `second`.
     fn check_same_shard(&self, first: InodeId, second: InodeId) -> FsResult<()> {
         if let Err(e @ FsError::Elsewhere { .. }) = self.inode(first) {
             return Err(e);
@@ -200,7 +209,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Notes which Raft group is a shard, when that group begins. Each shard has one.
+    /// Records which Raft group serves a metadata shard. Refuses a second Raft group for the same
+    /// shard.
     fn register_shard_group(&mut self, shard: u8, group: &str) -> FsResult<()> {
         let own = self.read().shard()?;
         if !own.is_first() || shard == 0 || shard >= own.count {
@@ -219,7 +229,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Copies the first shard's map, and its wanted number of nodes.
+    /// Copies the cluster map and the desired number of data nodes from the first metadata shard
+    /// into this one.
     fn copy_first_shard_state(
         &mut self,
         map: Option<&ClusterMap>,

@@ -40,37 +40,38 @@ use ebb_metaplane_protocol::{FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Maximum number of inodes in one transaction, and size of its payload, which is one log entry.
-/// Larger moves return EXDEV.
+/// Maximum number of inodes that one rename moves to another metadata shard. The next constant
+/// limits their encoded size, as they travel in one log entry. Larger renames get EXDEV.
 const MOVED_INODES_MAX: usize = 10_000;
 const PAYLOAD_BYTES_MAX: usize = 2 << 20;
-/// If the moving files have more inline data than this, they are flushed first.
+/// Maximum bytes of inline data in a rename between metadata shards. With more, the files are
+/// flushed to S3 first.
 const MOVED_INLINE_BYTES_MAX: u64 = 256 << 10;
 
-/// The owner of an object here whose inode was loaded from a dump into another shard.
+/// Placeholder owner of an S3 object whose inode was loaded from a dump into another shard.
 pub(crate) const OWNER_IN_OTHER_SHARD: InodeId = InodeId(0);
 
-/// A prepared transaction.
+/// A rename to another metadata shard that is prepared here (phase one of a two-phase commit).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Prepared {
-    /// The shard that commits it.
+    /// The metadata shard of the new name, which commits the rename.
     pub to: u8,
     /// The inode that moves, with all that is below it.
     pub(crate) root: InodeId,
-    /// When it was prepared.
+    /// When the rename was prepared.
     pub since: Time,
 }
 
-/// Where an inode came from.
+/// The history of an inode that has moved here from another metadata shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Provenance {
-    /// Shards that know where the inode went.
+    /// The metadata shards that had the inode before, and redirect requests for it.
     pub(crate) known_to: Vec<u8>,
     /// The inode's object, if it is at a key of another shard.
     pub(crate) object: Option<ObjectInOtherShard>,
 }
 
-/// An object at a key of another shard.
+/// An inode's S3 object at a key that another metadata shard is responsible for.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct ObjectInOtherShard {
     key: String,
@@ -96,12 +97,12 @@ struct MovedInode {
     origin: Provenance,
 }
 
-/// The payload of a transaction: inodes (directories first), and sessions with handles.
+/// The data of a rename between shards: inodes (directories first), and sessions with handles.
 #[derive(Clone, Debug, Archive, Serialize, Deserialize)]
 struct Payload {
     from: u8,
-    /// The map when writers got their grants. With an older map, a flush would seal at the wrong
-    /// nodes (R67).
+    /// The old shard's cluster map version. With an older map, the new shard's flushes would seal
+    /// at the wrong data nodes (R67).
     map: MapVersion,
     inodes: Vec<MovedInode>,
     sessions: Vec<(SessionId, u128, String, Option<Holder>)>,
@@ -114,7 +115,7 @@ impl Reader<'_> {
         record.map(|v| codec::decode(&v).map_err(|_| corrupt("transaction"))).transpose()
     }
 
-    /// Transactions that were prepared at `since` or before, at most `limit`.
+    /// Returns up to `limit` unfinished renames to other shards, prepared at `since` or before.
     pub fn undecided(&self, since: Time, limit: usize) -> FsResult<Vec<(u128, Prepared)>> {
         let mut found = Vec::new();
         for (k, v) in self.scan_prefix(&[PREPARED_TX_TABLE], None, usize::MAX) {
@@ -152,7 +153,7 @@ impl Reader<'_> {
         self.inode(dir).map(drop)
     }
 
-    /// Inodes of a subtree, itself included, whose attributes must still be read from S3.
+    /// Returns a subtree's inodes, its top included, whose attributes must still be read from S3.
     pub fn attributes_due(&self, inode: InodeId) -> FsResult<Vec<InodeId>> {
         let mut due = Vec::new();
         for id in self.subtree(&*self.inode(inode)?)? {
@@ -170,13 +171,13 @@ impl Reader<'_> {
         Ok(files)
     }
 
-    /// Transactions that were committed here, each with the shard that may not know it yet.
+    /// Returns renames committed here, each with its source shard, which may not know the result.
     pub fn committed(&self, limit: usize) -> FsResult<Vec<(u128, u8)>> {
         let all = self.scan_prefix(&[COMMITTED_TX_TABLE], None, limit);
         all.iter().map(|(k, v)| Ok((u128_at(k, 1)?, v.first().copied().unwrap_or(0)))).collect()
     }
 
-    /// The shard that an inode of this one moved to.
+    /// Returns the metadata shard to which an inode has moved from this shard, if any.
     pub(crate) fn shard_inode_moved_to(&self, inode: InodeId) -> Option<u8> {
         self.0.get(&key(MOVED_INODE_TABLE, &[&be(inode.0)]))?.first().copied()
     }
@@ -219,7 +220,7 @@ impl Reader<'_> {
         }
     }
 
-    /// The transaction that moved a key's owner away; 0: none.
+    /// Returns the transaction that moved an S3 key's owning inode to another shard; 0: none.
     fn departure_transaction(&self, s3_key: &str) -> FsResult<u128> {
         match self.0.get(&key(KEY_OWNER_TABLE, &[s3_key.as_bytes()])) {
             Some(v) if v.len() > 8 => u128_at(&v, 8),
@@ -240,7 +241,7 @@ impl Reader<'_> {
         Ok(self.provenance(inode)?.unwrap_or_default().known_to)
     }
 
-    /// The directories that move with a name.
+    /// Returns all directories of the subtree at a name, which a rename of that name would move.
     pub fn directories_at(&self, dir: InodeId, name: &[u8]) -> FsResult<Vec<InodeId>> {
         let mut dirs = Vec::new();
         if let Some(root) = self.holder(dir, name)?
@@ -253,19 +254,19 @@ impl Reader<'_> {
         Ok(dirs)
     }
 
-    /// Messages in the outbox, oldest first.
+    /// Returns up to `limit` undelivered messages for other metadata shards, oldest first.
     pub fn messages(&self, limit: usize) -> FsResult<Vec<OutboxMessage>> {
         let all = self.scan_prefix(&[OUTBOX_TABLE], None, limit);
         all.iter().map(|(_, v)| codec::decode(v).map_err(|_| corrupt("message"))).collect()
     }
 
-    /// Number of the last message to another shard.
+    /// Returns the serial number of the last message queued for another metadata shard.
     pub fn last_message(&self) -> FsResult<u64> {
         self.counter(Counter::NextMessage)
     }
 
-    /// Keys of other shards whose objects aren't needed any more, according to messages up to
-    /// `last` that aren't taken yet.
+    /// Returns the S3 keys whose objects other metadata shards must still delete, according to the
+    /// undelivered messages with serial numbers up to `last`.
     pub fn released_elsewhere(&self, last: u64) -> FsResult<Vec<String>> {
         let untaken = self.messages(usize::MAX)?.into_iter().filter(|m| m.number <= last);
         Ok(untaken.filter_map(|m| m.fact.released().map(str::to_owned)).collect())
@@ -281,14 +282,14 @@ impl Reader<'_> {
         self.any_with_prefix(&[PREPARED_TX_TABLE])
     }
 
-    /// Whether the leader has transactions or messages to work on.
+    /// Whether the leader has unfinished renames between metadata shards, or undelivered messages.
     pub fn has_transfers(&self) -> bool {
         [PREPARED_TX_TABLE, COMMITTED_TX_TABLE, OUTBOX_TABLE]
             .iter()
             .any(|table| self.any_with_prefix(&[*table]))
     }
 
-    /// An inode and all that is below it, directories before their entries.
+    /// Returns an inode and all inodes below it, directories first. EXDEV if there are too many.
     fn subtree(&self, root: &Inode) -> FsResult<Vec<InodeId>> {
         let mut all = vec![root.id];
         if root.is_dir() {
@@ -300,8 +301,8 @@ impl Reader<'_> {
         }
     }
 
-    /// The payload of a prepared transaction. `Again` until data nodes have got all notices about
-    /// its inodes, because only one leader at a time may send these.
+    /// Encodes the inodes of a prepared rename for the new shard. Returns `Again` while messages
+    /// about them are queued for data nodes, because only one leader at a time may send those.
     pub fn payload(&self, tx: u128) -> FsResult<Vec<u8>> {
         // The transaction was aborted meanwhile; the rename begins again.
         let gone = || crate::again(crate::why::MOVING);
@@ -358,11 +359,12 @@ fn u128_at(bytes: &[u8], at: usize) -> FsResult<u128> {
 }
 
 impl Ctx<'_> {
-    /// Prepares the move of a name to another shard, and locks what moves.
+    /// Prepares a rename to another metadata shard: marks the subtree's inodes as moving, so that
+    /// no client can use them.
     pub(crate) fn prepare(&mut self, p: &Prepare) -> FsResult<OpOutcome> {
         if let Some(prepared) = self.read().prepared(p.tx)? {
-            // Reads the inode, so that this reply waits for the same recalls as the first reply
-            // (R69).
+            // This is a retry. Reading the inode makes its reply wait for the same cache recalls as
+            // the first reply (R69).
             self.read().find_inode(prepared.root)?;
             return Ok(OpOutcome::Done);
         }
@@ -419,7 +421,7 @@ impl Ctx<'_> {
         }
     }
 
-    /// Ends a transaction that was prepared here.
+    /// Ends a rename that was prepared here: deletes the moved inodes, or unlocks them on an abort.
     pub(crate) fn finish_transaction(&mut self, tx: u128, committed: bool) -> FsResult<()> {
         let Some(p) = self.read().prepared(tx)? else { return Ok(()) };
         self.kv.delete(&key(PREPARED_TX_TABLE, &[&tx.to_be_bytes()]));
@@ -457,7 +459,7 @@ impl Ctx<'_> {
             self.update_session(session, |s| s.handles = s.handles.saturating_sub(1))?;
         }
         self.put_locks(id, &[])?;
-        // Must come before the record with the etag is deleted.
+        // Read the S3 key's state before deleting the inode, whose record has the expected etag.
         let owned = n.layout.backing.as_ref().map(|b| b.key.clone());
         let mut state = None;
         if let Some(at) = owned
@@ -484,7 +486,8 @@ impl Ctx<'_> {
     pub(crate) fn decide_transaction(&mut self, tx: u128) -> bool {
         let committed = self.kv.get(&key(COMMITTED_TX_TABLE, &[&tx.to_be_bytes()])).is_some();
         if !committed {
-            // Aborts all transactions that began before this command. The others begin again.
+            // Make the answer final: refuse to commit any rename that began before this command.
+            // Unrelated renames that this hits are retried.
             self.kv.set_counter(Counter::OldestTransaction, self.sequence);
         }
         committed
@@ -537,8 +540,8 @@ impl Ctx<'_> {
         }
         for t in &payload.inodes {
             if self.read().find_inode(t.inode.id)?.is_some() {
-                // The inode has just left this shard, and the end of that move would delete it
-                // again.
+                // The inode has just left this shard. Wait until that rename is finished, which
+                // would otherwise delete the inode again.
                 return Err(crate::again(crate::why::MOVING));
             }
         }
@@ -583,15 +586,15 @@ impl Ctx<'_> {
             n.advance_ctime(self.now);
         }
         if n.is_file() {
-            // The link tag of a found file is only useful in the old shard.
+            // Drop the link tag of a file imported from S3: only the old shard can look it up.
             n.target.clear();
         }
         n.mark_dirty(self.now);
         self.put_xattrs(&mut n, &t.xattrs);
         self.put_inline_data(id, &std::mem::take(&mut n.layout.inline_data));
         self.put_entry(n.parent, &n.name, id);
-        // The inode's data on nodes may be older than any cut-off, so it is saved with sequence 0
-        // (R24).
+        // Save with sequence number 0, so that the file's dirty data counts as older than the loss
+        // of any data node (R24).
         let sequence = std::mem::take(&mut self.sequence);
         let saved = self.save(LoadedInode::created(n));
         self.sequence = sequence;
@@ -603,7 +606,8 @@ impl Ctx<'_> {
             origin.known_to.push(from);
         }
         if origin.object.as_ref().is_some_and(|o| of_key(&o.key, own.count) == own.own) {
-            // The inode came back, and its object never left.
+            // The inode has returned to the shard of its object's key, so the object is local
+            // again.
             origin.object = None;
         }
         self.kv.put(&key(PROVENANCE_TABLE, &[&be(id.0)]), &codec::encode(&origin));
@@ -637,7 +641,7 @@ impl Ctx<'_> {
         if writers_ended { self.fence_generation(id) } else { Ok(()) }
     }
 
-    /// Releases an object at a key of another shard, which then deletes it.
+    /// Tells another metadata shard to delete an inode's old S3 object, if the key is that shard's.
     pub(crate) fn release_object_in_other_shard(
         &mut self,
         s3_key: &str,
@@ -653,7 +657,7 @@ impl Ctx<'_> {
         self.send(of_key(&object.key, shard.count), object.released())
     }
 
-    /// Takes an object at another shard's key from an inode that is given up.
+    /// Detaches and returns the S3 object that an abandoned inode has at another shard's key.
     pub(crate) fn take_object_in_other_shard(
         &mut self,
         inode: InodeId,
@@ -664,7 +668,8 @@ impl Ctx<'_> {
         Ok(object)
     }
 
-    /// Gives the object from [`Self::take_object_in_other_shard`] to another inode, or releases it.
+    /// Attaches the result of [`Self::take_object_in_other_shard`] to the replacement inode. If
+    /// that inode doesn't use the object, tells the other shard to delete it.
     pub(crate) fn inherit_object(
         &mut self,
         inode: InodeId,
@@ -681,8 +686,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Notes the object of a loaded inode: its own, or one at another shard's key, which that shard
-    /// deletes when the inode is stored.
+    /// Records which S3 object an inode from a dump owns. If the key belongs to another metadata
+    /// shard, that shard deletes the object after the inode's next upload.
     pub(crate) fn load_object(&mut self, s3_key: &str, inode: InodeId) -> FsResult<()> {
         let shard = self.read().shard()?;
         if !shard.has_others() || of_key(s3_key, shard.count) == shard.own {
@@ -699,8 +704,7 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// The counterpart: notes the object at a key of this shard, for a loaded inode of another
-    /// shard.
+    /// Records an S3 object at a key of this shard, whose inode a dump loads into another shard.
     pub(crate) fn load_object_of_other_shard(&mut self, s3_key: &str, etag: &str) -> FsResult<()> {
         let shard = self.read().shard()?;
         if of_key(s3_key, shard.count) != shard.own || self.read().owner_of(s3_key)?.is_some() {
@@ -711,7 +715,7 @@ impl Ctx<'_> {
         self.put_key(s3_key, &KeyState { expected: ExpectedObject::Etag(etag.to_owned()), ..state })
     }
 
-    /// Tells the shards that know where an inode went that it is deleted.
+    /// Tells the metadata shards that had an inode before that the inode is deleted.
     pub(crate) fn forget_provenance(&mut self, inode: InodeId) -> FsResult<()> {
         if !self.read().shard()?.has_others() {
             return Ok(());
@@ -728,15 +732,14 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Takes messages of another shard, in the order of their numbers, each once.
+    /// Applies messages from another metadata shard in order, and skips those applied before.
     pub(crate) fn apply_shard_messages(
         &mut self,
         from: u8,
         messages: &[OutboxMessage],
     ) -> FsResult<()> {
         for message in messages {
-            // While an inode is on its way, its state here may be outdated: wait for the end of the
-            // transaction.
+            // The state of a moving inode may be outdated, so the sender must retry after the move.
             match &message.fact {
                 Fact::Released { inode, .. } => self.read().check_not_moving(*inode)?,
                 Fact::Closed(session, handle) => {
@@ -771,7 +774,7 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Deletes messages that other shards have taken.
+    /// Deletes outgoing messages that the other metadata shards have applied.
     pub(crate) fn delete_delivered_messages(&mut self, numbers: &[u64]) {
         numbers.iter().for_each(|n| self.kv.delete(&key(OUTBOX_TABLE, &[&be(*n)])));
     }

@@ -5,45 +5,54 @@ use ebb_metaplane_protocol::batch::Numbers;
 use ebb_metaplane_protocol::rights::Holder;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// A client's session. Only the leader knows when it was last renewed.
+/// The replicated record of a client's session. The time of its last renewal isn't here: only the
+/// leader knows that.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Session {
     pub(crate) client: u128,
     pub(crate) label: String,
-    /// `None`: its client has the cluster key.
+    /// The token holder that opened the session. `None`: the client authenticated with the cluster
+    /// key.
     pub(crate) holder: Option<Holder>,
-    /// All replies below were received, and are deleted.
+    /// The client has received the replies to all requests with a lower sequence number, so these
+    /// replies are no longer remembered.
     pub(crate) answered_below: Sequence,
-    /// Number of remembered replies.
+    /// Number of replies that are remembered in case the client retries a request.
     pub(crate) replies: u64,
-    /// Number of open handles.
+    /// Number of the session's open file handles.
     pub(crate) handles: u32,
-    /// Number of locked ranges.
+    /// Number of byte ranges that the session has locked.
     pub(crate) locks: u32,
     pub(crate) delegation_state: DelegationState,
 }
 
-/// A session's state for its delegations and batches.
+/// A session's state for its delegated directories, and for the batches in which it reports its
+/// changes there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct DelegationState {
-    /// Only delegations that carry this stamp are valid. So incrementing it ends all of them.
+    /// The version of the session's set of delegations. A directory's delegation is valid only if
+    /// it carries this value, so incrementing it ends all of them.
     pub(crate) stamp: u64,
-    /// The volumes with directories that carry the present stamp. [`VolumeId::NONE`] means any.
+    /// The volumes in which the session may have delegated directories. [`VolumeId::NONE`] stands
+    /// for any volume.
     pub(crate) volumes: Vec<VolumeId>,
-    /// `Some`: all delegations are recalled, and batches with this many bytes have arrived since.
+    /// `Some` while the session's delegations are being recalled: the bytes of batches that have
+    /// arrived since the recall.
     pub(crate) recalled_bytes: Option<u64>,
-    /// The number of the last batch.
+    /// The serial number of the session's last applied batch. A batch whose number isn't higher is
+    /// a retry.
     pub(crate) batch: u64,
     pub(crate) numbers: Numbers,
 }
 
-/// An open file description.
+/// The record of an open file handle of a session.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Handle {
     pub(crate) session: SessionId,
     pub(crate) inode: InodeId,
-    /// The lineage at the open: after an outside change the handle is stale (§7).
+    /// The file's lineage when it was opened. If another program replaces the file's object in S3,
+    /// the lineage changes, and the handle is stale (§7).
     pub(crate) lineage: Lineage,
-    /// Whether it ever got a write grant: then the end of its session fences the inode.
+    /// Whether the handle ever got a write grant. If so, the file is fenced when the session ends.
     pub(crate) write: bool,
 }

@@ -5,13 +5,13 @@ use crate::state::kv::Kv;
 use crate::state::tables::{COUNTER_TABLE, corrupt};
 use ebb_metaplane_protocol::FsResult;
 
-/// A counter; its number is part of the format.
+/// Identifies a counter or setting in the store. The numbers are part of the on-disk format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Counter {
-    /// Commands applied.
+    /// Number of commands applied so far. It serves as the current command's sequence number.
     Sequence = 0,
-    /// The highest time of a log entry so far.
+    /// The state machine's clock: the latest timestamp of all applied log entries.
     Clock = 1,
     NextInode = 2,
     NextHandle = 3,
@@ -25,7 +25,8 @@ pub(crate) enum Counter {
     PendingKeys = 11,
     Sessions = 12,
     Tombstones = 13,
-    /// Listings from before this sequence are refused: the deletes since then are forgotten.
+    /// S3 listings that began before the command with this sequence number are refused, because
+    /// some deletes since then are no longer remembered.
     OldestListing = 14,
     ShuttingDown = 15,
     DesiredNodes = 16,
@@ -33,58 +34,66 @@ pub(crate) enum Counter {
     ClusterHigh = 18,
     ClusterLow = 19,
     Incarnation = 20,
-    /// 1 when formatted.
+    /// 1 once the command `Format` has initialised the state machine.
     Formatted = 21,
     Notices = 22,
     Moves = 23,
-    /// Placement groups.
+    /// The number of placement groups, encoded as a `PgCount`.
     PgCount = 25,
-    /// Files whose data was lost with an abandoned node.
+    /// Number of files whose data was lost with an abandoned data node.
     LostFiles = 26,
-    /// Wanted members of each group; 0 means 1.
+    /// Desired number of members of each placement group; 0 means 1.
     Replicas = 27,
-    /// In-sync members of each group that writes need; 0 means 1.
+    /// Number of in-sync members that a placement group needs to accept writes; 0 means 1.
     MinInSync = 28,
-    /// Number of repaired counts.
+    /// Number of repair commands that have corrected counts. It keeps a correction from being
+    /// applied twice.
     Repairs = 29,
-    /// 1 while a dump is loaded: everything else is refused.
+    /// 1 while a namespace dump is being loaded. New sessions and imports from S3 are refused
+    /// meanwhile.
     Loading = 30,
-    /// The cluster map's version, so that a grant needn't read the whole map. 0: written by an
-    /// older version; the map has it.
+    /// A copy of the cluster map's version, so that issuing a grant needn't read the whole map. 0:
+    /// an older release wrote the state, and the version must be read from the map.
     MapVersion = 32,
-    /// Pools that have groups, one bit each. Others may have groups, too: see the map.
+    /// Bit mask of the pools whose placement groups are known to exist. A clear bit proves nothing:
+    /// the cluster map decides.
     OpenPools = 33,
-    /// Volumes of the user table.
+    /// Number of volumes in the user table.
     Volumes = 34,
-    /// The next inode of the volume pass ([`crate::users::volume`]); 0: no pass runs.
+    /// The inode id at which the background correction of volume ids ([`crate::users::volume`])
+    /// continues; 0: it isn't running.
     StampFrom = 35,
-    /// Number of this metadata shard; the next byte is the number of shards. 0: the only one.
+    /// The lowest byte is the index of this metadata shard, and the next byte the number of shards.
+    /// 0: this is the only shard.
     Shard = 36,
-    /// Transactions with other metadata shards that began before this sequence and aren't committed
-    /// never will be.
+    /// Renames from other metadata shards that began before the command with this sequence number
+    /// can no longer be committed.
     OldestTransaction = 37,
     NextMessage = 38,
-    /// Renames from other metadata shards.
+    /// Number of renames from other metadata shards that were committed here.
     Renames = 39,
-    /// [`ebb_metaplane_protocol::admin::Sizing::to_bits`]; 0: a person sets the number of nodes.
+    /// The limits of automatic sizing, encoded by
+    /// [`ebb_metaplane_protocol::admin::Sizing::to_bits`]. 0: automatic sizing is off.
     Sizing = 40,
     NextJob = 41,
-    /// 1: only files of jobs can be changed.
+    /// 1 if the cluster is read-only: only files of jobs can be changed.
     ReadOnly = 42,
     /// The user table's version.
     UserTable = 43,
-    /// Grows when a token's session ends.
+    /// Number of ended sessions that had authenticated with a token.
     SessionsEnded = 44,
-    /// Lines of the bill.
+    /// Number of billing lines (one per hour and volume) that aren't written to the bucket yet.
     Lines = 45,
-    /// The weight of all inline data ([`crate::tree::inline_data`]), and of that in jobs.
+    /// Bytes of inline data that count toward its limit ([`crate::tree::inline_data`]). The next
+    /// counter has the part that belongs to jobs.
     InlineBytes = 46,
     JobInlineBytes = 47,
-    /// The weight of inline data that all accounts have reserved ([`crate::users::quota`]).
+    /// Bytes of inline data that are reserved for sessions with delegations, over all quota
+    /// accounts ([`crate::users::quota`]).
     ReservedInlineBytes = 48,
 }
 
-/// Counters that count records or bytes.
+/// The counters that sum up records or bytes, and that `ebb fsck` can therefore recount.
 pub(crate) const RECORD_COUNTERS: [Counter; 11] = [
     Counter::Inodes,
     Counter::UsedBytes,
@@ -99,7 +108,7 @@ pub(crate) const RECORD_COUNTERS: [Counter; 11] = [
     Counter::JobInlineBytes,
 ];
 
-/// Counters for new numbers.
+/// The counters that allocate ids. Each must be at least as high as the highest id in use.
 pub(crate) const ID_COUNTERS: [Counter; 7] = [
     Counter::NextInode,
     Counter::NextHandle,
@@ -111,7 +120,7 @@ pub(crate) const ID_COUNTERS: [Counter; 7] = [
 ];
 
 impl Counter {
-    /// The counter of this number, if checks and repairs cover it.
+    /// Returns the counter with this number, if it is one that `ebb fsck` checks and repairs.
     pub(crate) fn of(number: u8) -> Option<Self> {
         let known = RECORD_COUNTERS.into_iter().chain(ID_COUNTERS);
         known.into_iter().find(|c| *c as u8 == number)

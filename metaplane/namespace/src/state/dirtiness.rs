@@ -8,46 +8,51 @@ use ebb_dataplane_protocol::{Generation, InodeId};
 use ebb_metaplane_protocol::{FsError, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// State of an inode between a write and S3.
+/// Where an inode is in the flush cycle, from its first change until S3 has it.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) enum Phase {
-    /// S3 has all of it.
+    /// S3 has the inode's current content and attributes.
     Clean,
-    /// S3 lacks some of it.
+    /// The inode has changes that S3 doesn't have yet, and no flush is running.
     Dirty,
-    /// The primaries are ending the generation. No higher one is granted yet.
+    /// The primaries are sealing the inode's current generation. No write grant is issued until
+    /// they are done.
     Sealing(Flush),
-    /// The sealed generation is being stored in S3.
+    /// The sealed generation is being uploaded to S3.
     Flushing(Flush),
 }
 
-/// A running flush.
+/// The state of an inode's running flush.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Flush {
-    /// The generation that the flush ends.
+    /// The generation that the flush seals and uploads.
     pub(crate) generation: Generation,
     pub(crate) via_temporary: bool,
-    /// Whether nodes were asked to seal: they keep pins until they get a notice.
+    /// Whether the data nodes were asked to seal the file. If so, they keep its data pinned until
+    /// they are told how the flush ended.
     pub(crate) needs_seal: bool,
-    /// A writer's session ended meanwhile: if the seal is given up, fence instead.
+    /// A writer's session has ended during the seal. If the flush is aborted, the file must still
+    /// be fenced.
     pub(crate) fence: bool,
-    /// The smallest size that a truncate has set since the flush began. The new object is valid
-    /// only up to there (§3).
+    /// The smallest size in bytes to which the file was truncated since the flush began. The
+    /// uploaded object is valid only up to this offset (§3).
     pub(crate) limit: u64,
-    /// The nonce of its request (only in Flushing).
+    /// The nonce that identifies the upload request. Set only in the phase `Flushing`.
     pub(crate) nonce: u128,
-    /// The key of its request.
+    /// The S3 key to which the object is uploaded.
     pub(crate) key: String,
-    /// The inode's `meta_version` in the object.
+    /// The version of the attributes (the inode's `meta_version`) that the uploaded object carries.
     pub(crate) meta_version: u64,
-    /// The object is a copy of the whole base with other attributes, without new bytes.
+    /// The upload is a server-side copy of the whole backing object, with new attributes or a new
+    /// key but no new bytes.
     pub(crate) copies_base: bool,
-    /// Valid bytes of the old object when the plan was made.
+    /// How many bytes of the old backing object were valid when the upload was planned.
     pub(crate) old_valid_bytes: u64,
 }
 
 impl Phase {
-    /// The stage in the dirty queue.
+    /// Encodes the phase as the value of a dirty queue record: 0 if no flush is running, 1 for
+    /// sealing, 2 for uploading.
     pub(crate) fn stage(&self) -> u8 {
         match self {
             Self::Clean | Self::Dirty => 0,
@@ -58,36 +63,38 @@ impl Phase {
 }
 
 impl Inode {
-    /// Marks the inode as dirty. The root has no object.
+    /// Marks a clean inode as dirty, so that it is flushed to S3. The root directory stays clean,
+    /// because it has no object.
     pub(crate) fn mark_dirty(&mut self, now: Time) {
-        // A lost file has nothing to store.
+        // A file whose data was lost stays clean, because there is nothing to upload.
         if self.phase == Phase::Clean && self.id != InodeId::ROOT && !self.lost {
             self.phase = Phase::Dirty;
             self.dirty_since = now;
         }
     }
 
-    /// Notes a visible change. The ctime always rises, whatever the clock shows, and also within
-    /// one log entry: clients use it to find the newer of two replies.
+    /// Advances the ctime after a change that clients can see. The ctime always rises, even if the
+    /// clock hasn't: clients use it to tell which of two replies is newer.
     pub(crate) fn advance_ctime(&mut self, now: Time) {
         self.ctime = now.max(Time(self.ctime.0.saturating_add(1)));
     }
 
-    /// Notes a change of attributes, which S3 doesn't have yet.
+    /// Records a change of attributes: advances the ctime and the attribute version, and makes the
+    /// inode dirty.
     pub(crate) fn record_attr_change(&mut self, now: Time) {
         self.record_attr_change_at(now, now);
     }
 
-    /// Like [`Self::record_attr_change`], for a change that a client has made, and already shown, at its own
-    /// time `at`.
+    /// Like [`Self::record_attr_change`], but uses the client's time `at` as the ctime, because the
+    /// client's programs have already seen that time.
     pub(crate) fn record_attr_change_at(&mut self, at: Time, now: Time) {
         self.meta_version += 1;
         self.advance_ctime(at.min(now));
         self.mark_dirty(now);
     }
 
-    /// The highest generation that is sealed, fenced or stored. No grant may name it or a lower
-    /// one.
+    /// Returns the highest generation that is sealed, fenced or uploaded. Write grants must have a
+    /// higher generation.
     pub(crate) fn last_closed_generation(&self) -> Generation {
         let flushing = match &self.phase {
             Phase::Sealing(f) | Phase::Flushing(f) => f.generation,
@@ -96,30 +103,31 @@ impl Inode {
         self.sealed_up_to.max(self.layout.clean_generation).max(flushing)
     }
 
-    /// Advances to a generation that is still open, so that a running flush notices the write or
-    /// truncate.
+    /// Moves the inode to a generation that isn't sealed yet. A running flush then sees that the
+    /// file has changed again, and leaves it dirty.
     pub(crate) fn advance_to_open_generation(&mut self) {
         self.generation = self.generation.max(self.last_closed_generation().next());
     }
 
-    /// Whether nodes may have data that S3 doesn't have.
+    /// Whether data nodes may have bytes of the file that S3 doesn't have.
     pub(crate) fn may_hold_dirty_data(&self) -> bool {
         self.is_file() && self.alloc_limit > 0 && self.generation > self.layout.clean_generation
     }
 
-    /// Whether a fence, or a flush that was given up, has ended an earlier generation while its
-    /// seals may not have reached every primary yet.
+    /// Whether a fence or an aborted flush has closed an earlier generation, and some primaries may
+    /// not have sealed that generation yet.
     pub(crate) fn may_be_fenced(&self) -> bool {
         let sealed = match &self.phase {
-            // A running flush doesn't count: its seals have reached every primary, or truncates
-            // wait for them.
+            // The generation of a running flush doesn't count: either every primary has sealed it,
+            // or truncates are refused until they have.
             Phase::Sealing(f) | Phase::Flushing(f) => f.generation,
             Phase::Clean | Phase::Dirty => Generation(0),
         };
         self.sealed_up_to > self.layout.clean_generation.max(sealed)
     }
 
-    /// Whether S3 has exactly this inode at `key`.
+    /// Whether the inode's backing object is at `key`, and has the inode's current size and
+    /// attributes.
     pub(crate) fn matches_object_at(&self, key: &str) -> bool {
         let Some(b) = &self.layout.backing else { return false };
         b.key == key

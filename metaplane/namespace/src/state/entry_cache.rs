@@ -13,9 +13,9 @@ use crate::state::tables::{COUNTER_TABLE, INODE_TABLE, SESSION_TABLE};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use std::cell::RefCell;
 
-/// Room for all counters.
+/// Number of slots in the cache of counters. Each counter's number is below this.
 const COUNTER_SLOTS: usize = 64;
-/// Maximum number of decoded inodes: a name, its directory, and another such pair.
+/// Maximum number of cached inodes. Four cover a rename: two files and their directories.
 const CACHED_INODES_MAX: usize = 4;
 
 type KeyValuePair = (Vec<u8>, Vec<u8>);
@@ -24,15 +24,15 @@ type KeyValuePair = (Vec<u8>, Vec<u8>);
 enum CachedCounter {
     #[default]
     Unknown,
-    /// Same as in the store.
+    /// The cached value equals the value in the store.
     Known(u64),
     Changed(u64),
 }
 
-/// The cached counters and records.
+/// The cache of counters, decoded inodes and one session, used while a log entry is applied.
 pub struct RecordCache {
     counters: RefCell<[CachedCounter; COUNTER_SLOTS]>,
-    /// The most recently used ones, oldest first.
+    /// The most recently used inodes, oldest first.
     inodes: RefCell<Vec<Inode>>,
     session: RefCell<Option<(SessionId, Session)>>,
 }
@@ -84,7 +84,7 @@ impl RecordCache {
     }
 }
 
-/// The counter that a key belongs to.
+/// Returns the number of the counter that is stored under this key, or `None` for any other record.
 fn counter_index_of(key: &[u8]) -> Option<usize> {
     match key {
         [COUNTER_TABLE, number] if usize::from(*number) < COUNTER_SLOTS => {
@@ -98,7 +98,8 @@ fn decode_counter(value: &[u8]) -> Option<u64> {
     value.try_into().ok().map(u64::from_le_bytes)
 }
 
-/// A store with its cache.
+/// A key-value store wrapped with a cache of counters and decoded records, for the duration of one
+/// log entry.
 pub(crate) struct EntryCache<'k> {
     kv: &'k mut dyn Kv,
     memo: RecordCache,
@@ -112,7 +113,7 @@ impl<'k> EntryCache<'k> {
         Self { kv, memo }
     }
 
-    /// Writes the counters into the store, after the entry was applied.
+    /// Writes the changed counters to the store. Call this after the last command of the log entry.
     pub(crate) fn finish(self) {
         for (at, number) in self.memo.counters.into_inner().into_iter().enumerate() {
             if let CachedCounter::Changed(value) = number {
@@ -172,7 +173,8 @@ impl Kv for EntryCache<'_> {
         self.kv.set_apart(dir);
     }
     fn command_done(&mut self) {
-        // The next command must read records itself, so that the store sees each read.
+        // Empty the record cache, so that the store sees which records the next command reads. The
+        // leader's cache recalls depend on that.
         self.memo.inodes.get_mut().clear();
         *self.memo.session.get_mut() = None;
         self.kv.command_done();

@@ -18,26 +18,27 @@ use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::ops::{Deref, DerefMut};
 
-/// Flag beside the permission bits: the inode has extended attributes ([`crate::tree::xattr`]).
+/// Flag in `mode_and_flags`: the inode has a record of extended attributes
+/// ([`crate::tree::xattr`]).
 const HAS_XATTRS: u32 = 1 << 31;
 /// Flag: the inode is on its way to another metadata shard ([`crate::shards::transfer`]).
 const MOVING_TO_OTHER_SHARD: u32 = 1 << 30;
-/// Flag: its object has headers or metadata of other programs (PROTOCOL R76).
+/// Flag: the inode's S3 object has headers or metadata from other programs (PROTOCOL R76).
 const HAS_FOREIGN_METADATA: u32 = 1 << 29;
-/// Flag: its object was replaced or deleted outside after the file was renamed. Nodes may still
-/// have its clean bytes (PROTOCOL R36).
+/// Flag: after the file was renamed, another program replaced or deleted the object at its old S3
+/// key. Data nodes may still have the file's clean bytes cached (PROTOCOL R36).
 const BASE_REPLACED: u32 = 1 << 28;
-/// Flag: it belongs to a job, and has no key in S3 ([`crate::users::job`]).
+/// Flag: the inode belongs to a job, so its path is not a key in S3 ([`crate::users::job`]).
 const IN_JOB: u32 = 1 << 27;
 /// Flag: a batch has created the file, and a later batch may bring its inline data (PROTOCOL R142).
 const AWAITS_INLINE_DATA: u32 = 1 << 26;
 
-/// An inode.
+/// The stored record of a file, directory, symbolic link, special file or hard link.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Inode {
     pub(crate) id: InodeId,
     pub(crate) kind: FileKind,
-    /// Permission bits, and the flags above.
+    /// The permission bits (the lowest 12), and flags such as [`HAS_XATTRS`] in the highest bits.
     mode_and_flags: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
@@ -46,19 +47,22 @@ pub(crate) struct Inode {
     pub(crate) atime: Time,
     pub(crate) mtime: Time,
     pub(crate) ctime: Time,
-    /// When the inode was last changed and used, in the log's order. Late batches need this.
+    /// The sequence numbers of the commands that last changed and used the inode. They keep a batch
+    /// from an ended session from overwriting later changes.
     pub(crate) last: LastUse,
     pub(crate) etag: Etag,
-    /// The directory of its name (of its last name, once unlinked).
+    /// The inode's parent directory. An unlinked inode keeps its last parent.
     pub(crate) parent: InodeId,
     pub(crate) name: Name,
-    /// False: known only from a LIST; a HEAD is due before the inode is changed or stored (R108).
+    /// False if the inode is known only from an S3 listing. A HEAD request must then read its
+    /// attributes before it is changed or uploaded (R108).
     pub(crate) attrs_complete: bool,
-    /// Counts changes of the object's metadata.
+    /// The version of the attributes that are stored in the object's metadata. Each change of them
+    /// increments it.
     pub(crate) meta_version: u64,
-    /// `meta_version` of the object in S3.
+    /// The `meta_version` that the object in S3 has. If it differs, the attributes must be flushed.
     pub(crate) stored_meta: u64,
-    /// The highest generation granted or begun.
+    /// The file's current generation: the highest that a write grant or a truncate has begun.
     pub(crate) generation: Generation,
     /// Generations up to this one were sealed or fenced, and are never granted again (I5).
     pub(crate) sealed_up_to: Generation,
@@ -66,30 +70,32 @@ pub(crate) struct Inode {
     /// When the inode became dirty.
     pub(crate) dirty_since: Time,
     pub(crate) layout: FileLayout,
-    /// Upper bound of writes. 0: never opened for writing, so no node has dirty data of it.
+    /// The end offset up to which write grants allow writes. 0: the file was never opened for
+    /// writing, so no data node has dirty data of it.
     pub(crate) alloc_limit: u64,
-    /// Truncates that clip the ends in late commits, including truncates that are no longer
-    /// pending.
+    /// Past truncates, including completed ones. They cap the end offsets that writers report late,
+    /// so that an earlier write doesn't grow the file again.
     pub(crate) clips: Vec<PendingTruncate>,
     /// When the inode was last compared with S3.
     pub(crate) validated: Time,
-    /// The object in `layout.backing` is gone, and some of its bytes are needed (R36).
+    /// The object in `layout.backing` no longer exists in S3, although the file still needs some of
+    /// its bytes (R36).
     pub(crate) base_lost: bool,
-    /// Its data was lost with an abandoned node: it can't be opened (see
+    /// The file's data was lost with an abandoned data node, so the file can't be opened (see
     /// [`crate::nodes::abandon`]).
     pub(crate) lost: bool,
-    /// Content of an inline kind: the target of a symbolic link, the number of a device. For a
-    /// further name of a file ([`crate::tree::link`]): the file's number, big-endian. For a file
-    /// that was found with several names: the link tag of their objects.
+    /// Extra bytes whose meaning depends on the kind. Symbolic link: its target. Device: its
+    /// number. Hard link ([`crate::tree::link`]): the linked file's id, big-endian. Regular file
+    /// that was imported from S3 with several names: the link tag in their objects' metadata.
     pub(crate) target: Vec<u8>,
-    /// Its stamp ([`crate::users::volume`]).
+    /// The volume that the inode belongs to, as derived from its path ([`crate::users::volume`]).
     pub(crate) volume: VolumeId,
-    /// Only for directories.
+    /// The additional state of a directory; `None` for all other kinds.
     pub(crate) dir: Option<Directory>,
 }
 
 impl Inode {
-    /// An inode without a history.
+    /// Creates the record of a new, empty inode. It is clean, and not saved yet.
     pub(crate) fn new(
         id: InodeId,
         kind: FileKind,
@@ -138,8 +144,8 @@ impl Inode {
         }
     }
 
-    /// The object that has the whole inode, even if it is still at an old key. `None`: the inode is
-    /// dirty, or has no object or no name.
+    /// Returns the S3 object of a clean inode, even if that object is still at an old key. `None`:
+    /// the inode is dirty, or has no object or no name.
     pub(crate) fn clean_object(&self) -> Option<&Backing> {
         self.layout.backing.as_ref().filter(|_| self.phase == Phase::Clean && self.nlink > 0)
     }
@@ -161,7 +167,8 @@ impl Inode {
     pub(crate) fn set_mode(&mut self, mode: u32) {
         self.mode_and_flags = (self.mode_and_flags & !0o7777) | (mode & 0o7777);
     }
-    /// Mode, owner and group of a new inode in this directory.
+    /// Returns the mode, owner and group for a new inode in this directory: those requested,
+    /// adjusted for the directory's setgid bit.
     pub(crate) fn permissions_for_child(
         &self,
         kind: FileKind,
@@ -247,30 +254,33 @@ impl Inode {
         }
     }
 
-    /// Content id of the next object.
+    /// Returns the content id that the file gets with its next upload.
     pub(crate) fn next_content(&self) -> ContentId {
         ContentId(self.layout.content.0 + 1)
     }
 
-    /// The inode's place in the dirty queue.
+    /// Returns the inode's entry in the dirty queue: when it became dirty, and its encoded flush
+    /// phase. `None`: the inode doesn't belong in the queue.
     pub(crate) fn dirty_queue_position(&self) -> Option<(Time, u8)> {
         let flushing = matches!(self.phase, Phase::Sealing(_) | Phase::Flushing(_));
-        // After its first spill, a job's file is flushed like others. A store that lands late may
-        // replace its base, and only the next flush finds that (R89).
+        // Once a job's file has been spilled to S3, it is flushed like other files. S3 may execute
+        // a lost upload late and replace the spilled object, and only the next flush would detect
+        // that (R89).
         let is_flushed =
             !self.is_in_job() || self.layout.backing.is_some() && self.may_hold_dirty_data();
         let waiting = self.nlink > 0 && self.phase == Phase::Dirty && is_flushed;
         (flushing || waiting).then(|| (self.dirty_since, self.phase.stage()))
     }
 
-    /// End of the range in which nodes may have data of the file. Notices go to the primaries of
-    /// that range.
+    /// Returns the end offset up to which data nodes may have dirty or cached data of the file.
+    /// Messages about the file go to the primaries of the stripes below it.
     pub(crate) fn end_offset_on_nodes(&self) -> u64 {
         self.alloc_limit
             .max(self.layout.backing.as_ref().map_or(self.layout.inline_bytes.into(), |b| b.length))
     }
 
-    /// Bytes that count as used: those of regular files.
+    /// Returns the bytes that the inode adds to the used space: the size of a regular file,
+    /// otherwise 0.
     pub(crate) fn used_bytes(&self) -> u64 {
         if self.is_file() { self.size } else { 0 }
     }
@@ -287,7 +297,7 @@ pub(crate) struct LoadedInode {
     lost: bool,
     charge: Charge,
     inline_data: InlineCharge,
-    /// The directory of its name, if it had one.
+    /// The inode's parent directory when it was loaded; `None` if it was new or unlinked.
     saved_parent: Option<InodeId>,
     saved_ctime: Time,
     is_new: bool,
@@ -310,7 +320,7 @@ impl LoadedInode {
         }
     }
 
-    /// What the inode added to an account when it was loaded.
+    /// Returns the usage that the inode added to its volume's quota account when it was loaded.
     pub(crate) fn saved_charge(&self) -> Charge {
         self.charge
     }
@@ -356,7 +366,8 @@ impl Reader<'_> {
             inode,
         }))
     }
-    /// The inode. ESTALE if it is gone; `Again` while it is on its way to another metadata shard.
+    /// Loads an inode. Fails with ESTALE if it was deleted, with `Elsewhere` if another metadata
+    /// shard has it, and with `Again` while it is moving to another shard.
     pub(crate) fn inode(&self, id: InodeId) -> FsResult<LoadedInode> {
         match self.find_inode(id)? {
             Some(n) if n.is_moving() => Err(crate::again(crate::why::MOVING)),
@@ -364,7 +375,7 @@ impl Reader<'_> {
             None => Err(self.missing_inode(id)),
         }
     }
-    /// The inode of a directory.
+    /// Loads an inode that must be a directory; otherwise fails with ENOTDIR.
     pub(crate) fn dir_inode(&self, id: InodeId) -> FsResult<LoadedInode> {
         let dir = self.inode(id)?;
         if !dir.is_dir() {
@@ -372,7 +383,8 @@ impl Reader<'_> {
         }
         Ok(dir)
     }
-    /// The inode of a regular file.
+    /// Loads an inode that must be a regular file; otherwise fails with the error that `open`
+    /// should return.
     pub(crate) fn file_inode(&self, id: InodeId) -> FsResult<LoadedInode> {
         let file = self.inode(id)?;
         match file.kind {
@@ -386,9 +398,9 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    /// An unused inode id. Its upper four bits are the pool; the next eight are the metadata shard
-    /// that made it. In a cluster with one shard, a file gets its parent's value there, and
-    /// directories are spread.
+    /// Allocates an inode id. Its upper four bits name the pool of placement groups, and the next
+    /// eight the metadata shard that created it. In a cluster with one shard, a directory gets a
+    /// hash in these eight bits, and a file copies its parent's.
     pub(crate) fn new_inode_id(&mut self, parent: InodeId, kind: FileKind) -> FsResult<InodeId> {
         let pool = self.pool_for(parent, kind)?;
         self.new_inode_id_in(pool, parent, kind)
@@ -414,17 +426,19 @@ impl Ctx<'_> {
         if n.is_new {
             let in_job = self.read().belongs_to_job(&n)?;
             n.set_in_job(in_job);
-            // An inode that has moved here carries sequences of its old metadata shard, which mean
-            // nothing here.
+            // Reset the last use: an inode that has moved here has the command sequence numbers of
+            // its old metadata shard, which mean nothing in this shard.
             n.last = LastUse::default();
         }
-        // Each visible change gives the inode another ctime, whatever a clock shows.
+        // Every change that clients can see advances the ctime, so a different ctime reliably
+        // detects a change.
         if n.is_new || n.ctime != n.saved_ctime {
             n.last.note_change(self.made_at);
         }
         if n.saved_parent != Some(n.parent) {
             n.volume = self.read().expected_volume_of(&n)?;
-            // Only a repair moves a directory into another volume.
+            // A directory has changed its volume, which only a repair can cause. Start correcting
+            // the volume ids of the inodes below it.
             if n.is_dir() && !n.is_new && n.volume != n.charge.volume {
                 self.begin_volume_pass();
             }
@@ -472,7 +486,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Deletes an inode: record, queue and counters.
+    /// Deletes an inode's record, removes the inode from the dirty queue and all indexes, and
+    /// updates counters and quotas.
     pub(crate) fn delete_inode_records(&mut self, mut n: LoadedInode) -> FsResult<()> {
         let id = be(n.id.0);
         if let Some((since, _)) = n.queued {

@@ -6,14 +6,14 @@ use ebb_dataplane_protocol::{STRIPE_BYTES, SessionId, VolumeId};
 use ebb_metaplane_protocol::Time;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// How far a directory's prefix was listed.
+/// How much of a directory's key prefix has been listed from S3.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Origin {
-    /// Completely: a name without an entry doesn't exist.
+    /// The listing is complete, so a name without a directory entry doesn't exist.
     Complete,
-    /// Up to this start-after token (empty: not at all).
+    /// The listing is not complete, so S3 may have names that the directory lacks.
     Listing {
-        /// Where the next page begins.
+        /// The start-after token for the next page of the listing. Empty: no page was listed yet.
         continuation: String,
     },
 }
@@ -22,18 +22,19 @@ pub enum Origin {
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Directory {
     pub(crate) origin: Origin,
-    /// When it became completely listed.
+    /// When the directory's listing from S3 was completed.
     pub(crate) listed: Time,
-    /// Incompletely listed directories of this subtree, with itself. A rename needs zero.
+    /// Number of directories in this subtree, including this one, that aren't completely listed
+    /// from S3. The directory can be renamed only at zero.
     pub(crate) incomplete: u64,
-    /// Maximum length of the keys below, relative to this directory, so that a rename makes no key
-    /// too long.
+    /// Maximum length in bytes of the S3 keys below this directory, without its own prefix. A
+    /// rename uses it to check that no key becomes too long.
     pub(crate) deepest: u32,
-    /// The session that has the delegation of the names here, and the delegation's stamp
-    /// ([`crate::clients::delegation`]).
+    /// The session to which the directory was delegated, and that session's delegation stamp at the
+    /// time. The delegation is valid while the stamp is current ([`crate::clients::delegation`]).
     pub(crate) delegation: Option<(SessionId, u64)>,
-    /// While the directory is implied, a former marker at its key is deleted
-    /// ([`crate::tree::object`]).
+    /// The directory must have no marker object: while it is clean and has no backing object, an
+    /// old marker at its S3 key is deleted ([`crate::tree::object`]).
     pub(crate) wants_no_marker: bool,
 }
 
@@ -64,12 +65,13 @@ impl Directory {
     }
 }
 
-/// The sequences of the last commands that have used an inode.
+/// The sequence numbers of the last commands that have changed and used an inode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct LastUse {
-    /// The last change of its content, its attributes or its names.
+    /// Sequence number of the last command that changed the inode's content, attributes or names.
     pub(crate) changed: u64,
-    /// The last change, open for writing, or lock.
+    /// Sequence number of the last command that changed the inode, opened it for writing, or locked
+    /// it.
     pub(crate) used: u64,
 }
 
@@ -84,16 +86,17 @@ impl LastUse {
     }
 }
 
-/// The *weight* of a file's inline data is its size less this many bytes: the file's other records
-/// take that much space anyway.
+/// The first bytes of a file's inline data, up to this many, don't count toward the limit of inline
+/// data: the file's other records take that much space anyway. The rest is called the data's
+/// *weight*.
 const UNCHARGED_INLINE_BYTES: u64 = 2 << 10;
 
-/// How much inline data of this size counts toward the limit.
+/// Returns how many of a file's `bytes` of inline data count toward the limit of inline data.
 pub(crate) fn inline_data_weight(bytes: usize) -> u64 {
     (bytes as u64).saturating_sub(UNCHARGED_INLINE_BYTES)
 }
 
-/// An inode's inline data, as the table and the counters account for it.
+/// The size of an inode's inline data, and whether it counts toward the share of jobs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct InlineCharge {
     pub(crate) bytes: u32,
@@ -101,14 +104,15 @@ pub(crate) struct InlineCharge {
 }
 
 impl InlineCharge {
-    /// What the inline data adds to each counter.
+    /// Returns the bytes that the inline data adds to the counter of all inline data, and to that
+    /// of jobs.
     pub(crate) fn counts(self) -> [(Counter, i64); 2] {
         let weight = inline_data_weight(self.bytes as usize) as i64;
         [(Counter::InlineBytes, weight), (Counter::JobInlineBytes, weight * i64::from(self.in_job))]
     }
 }
 
-/// What an inode adds to the account of its volume.
+/// The usage that one inode adds to the quota account of its volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Charge {
     pub(crate) volume: VolumeId,
@@ -128,10 +132,10 @@ impl Charge {
 pub(crate) struct Usage {
     pub(crate) names: u64,
     pub(crate) bytes: u64,
-    /// The part of `bytes` that belongs to unlinked files.
+    /// The part of `bytes` that belongs to unlinked files which are still open.
     pub(crate) unlinked_bytes: u64,
     pub(crate) unlinked_files: u64,
-    /// The weight of its inline data ([`crate::tree::inline_data`]).
+    /// Bytes of inline data that count toward its limit ([`crate::tree::inline_data`]).
     pub(crate) inline_bytes: u64,
 }
 

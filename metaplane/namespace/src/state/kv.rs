@@ -9,7 +9,7 @@ use ebb_dataplane_protocol::InodeId;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-/// Reads.
+/// Read access to the ordered key-value store that holds the state machine's state.
 pub trait KvRead {
     /// The value of a key.
     fn get(&self, key: &[u8]) -> Option<Vec<u8>>;
@@ -21,26 +21,29 @@ pub trait KvRead {
         limit: usize,
         reverse: bool,
     ) -> Vec<(Vec<u8>, Vec<u8>)>;
-    /// The cache of the entry that is being applied.
+    /// Returns the cache of decoded records, while a log entry is being applied.
     #[doc(hidden)]
     fn memo(&self) -> Option<&RecordCache> {
         None
     }
 }
 
-/// Writes. Reads see the writes before them.
+/// Write access to the state machine's key-value store. Reads see all earlier writes.
 pub trait Kv: KvRead {
     /// Sets a key.
     fn put(&mut self, key: &[u8], value: &[u8]);
-    /// Sets a key that doesn't exist: if it is deleted soon, no older value has to be searched.
+    /// Like [`Self::put`], for a key that is known not to exist. If the key is deleted soon, the
+    /// store then needn't search for an older value.
     fn put_new(&mut self, key: &[u8], value: &[u8]) {
         self.put(key, value);
     }
     /// Removes a key, if it is there.
     fn delete(&mut self, key: &[u8]);
-    /// Recalls a client's cached data of an inode, although none of the cached records changes.
+    /// Asks the leader to recall an inode from the clients' caches, although the command changes
+    /// none of its records.
     fn recall(&mut self, _inode: InodeId) {}
-    /// Names the directory of jobs, before a command changes it. See `Leases::set_apart`.
+    /// Tells the store which inode is the directory `.ebb/jobs`, before a command changes that
+    /// directory. See `Leases::set_apart`.
     fn set_apart(&mut self, _dir: InodeId) {}
     /// Marks the end of a command, for stores that note reads and changes per command.
     fn command_done(&mut self) {}

@@ -17,7 +17,8 @@ pub(crate) fn refused(e: &FsError) -> CommandReply {
     })
 }
 
-/// `FsError::Again` for a reason of [`crate::why`].
+/// Builds the error `FsError::Again`, which asks for a retry. `why` is one of the reasons in
+/// [`crate::why`].
 pub fn again(why: &str) -> FsError {
     FsError::Again { retry_after_ms: RETRY_DELAY_MS, why: why.into() }
 }

@@ -106,7 +106,7 @@ pub(crate) const OUTBOX_TABLE: u8 = b'z';
 pub(crate) const LAST_RECEIVED_TABLE: u8 = b'w';
 pub(crate) const SHARD_GROUP_TABLE: u8 = b'f';
 
-/// A key of `table` from its parts.
+/// Builds a key of the store: the table's byte, followed by `parts`.
 pub(crate) fn key(table: u8, parts: &[&[u8]]) -> Vec<u8> {
     let mut k = Vec::with_capacity(1 + parts.iter().map(|p| p.len()).sum::<usize>());
     k.push(table);
@@ -168,12 +168,13 @@ pub(crate) fn corrupt(what: &str) -> FsError {
     FsError::Io(format!("the metadata store holds an unreadable {what}"))
 }
 
-/// Reads of the state in a store.
+/// A read-only view of the state machine's state. The other modules add their queries to this type.
 #[derive(Clone, Copy)]
 pub struct Reader<'a>(pub &'a dyn KvRead);
 
 impl Reader<'_> {
-    /// All pairs whose key starts with `prefix`, from `from` on, at most `limit`.
+    /// Returns up to `limit` records whose keys start with `prefix`, in key order, starting at the
+    /// key `from` if given.
     pub(crate) fn scan_prefix(
         &self,
         prefix: &[u8],
@@ -188,13 +189,15 @@ impl Reader<'_> {
     }
 }
 
-/// State while a command is applied: the store, the entry's time and the machine's sequence.
+/// The context in which one command is applied: the store, the log entry's time, and the command's
+/// sequence number.
 pub(crate) struct Ctx<'a> {
     pub(crate) kv: &'a mut dyn Kv,
     pub(crate) now: Time,
     pub(crate) sequence: u64,
-    /// The sequence at which the command's changes count as made. That is its own, except in a late
-    /// batch ([`crate::clients::late`]).
+    /// The command sequence number that is recorded as the last use of changed inodes. It equals
+    /// `sequence`, except for a batch from an ended session, whose changes count as made when that
+    /// session ended ([`crate::clients::late`]).
     pub(crate) made_at: u64,
 }
 
@@ -210,7 +213,8 @@ impl Ctx<'_> {
     }
 }
 
-/// Changes the cluster map: nodes, groups and their members. Has no method that changes an inode.
+/// Changes the cluster map: data nodes, placement groups and their members. It has no method that
+/// changes an inode.
 pub(crate) struct MapEditor<'a> {
     pub(crate) kv: &'a mut dyn Kv,
 }
@@ -221,7 +225,8 @@ impl MapEditor<'_> {
     }
 }
 
-/// Changes the limits and sums of volumes. Has no method that changes an inode.
+/// Changes the quota accounts of volumes: their limits and usage. It has no method that changes an
+/// inode.
 pub(crate) struct AccountEditor<'a> {
     pub(crate) kv: &'a mut dyn Kv,
     pub(crate) now: Time,

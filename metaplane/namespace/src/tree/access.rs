@@ -10,7 +10,7 @@ use ebb_metaplane_protocol::touches::Touches;
 use ebb_metaplane_protocol::{FsError, FsResult, Op};
 
 impl Reader<'_> {
-    /// Whether only files of jobs can be changed.
+    /// Whether the cluster is read-only, so that only files of jobs can be changed.
     pub fn is_read_only(&self) -> FsResult<bool> {
         Ok(self.counter(Counter::ReadOnly)? != 0)
     }
@@ -29,7 +29,8 @@ impl Reader<'_> {
         let changed: Vec<InodeId> = match op {
             Op::BeginJob { .. } => Vec::new(),
             Op::Reserve { purpose: Purpose::Bucket, .. } => return Ok(true),
-            // EEXIST comes first, as in Linux: `mkdir -p` relies on it.
+            // A mkdir of an existing name must get EEXIST and not EROFS, as in Linux: `mkdir -p`
+            // relies on that.
             Op::Mkdir { parent, name, .. } if self.entry(*parent, name)?.is_some() => Vec::new(),
             Op::Append { inode, .. } => vec![*inode],
             Op::Regrant { handle, write: true, .. } => {
@@ -41,7 +42,8 @@ impl Reader<'_> {
             }
         };
         for inode in changed {
-            // The operation itself reports an inode that isn't here.
+            // Ignore an inode that this shard doesn't have: the operation itself returns the right
+            // error for it.
             if self.find_inode(inode)?.is_some_and(|n| !n.is_in_job()) {
                 return Ok(true);
             }
@@ -49,11 +51,13 @@ impl Reader<'_> {
         Ok(false)
     }
 
-    /// Whether an operation removes a name whose object, or objects below it, S3 must then delete.
+    /// Whether an operation would require a delete in S3: it removes or renames a name that has an
+    /// object, or renames a directory with objects below it.
     pub fn needs_delete(&self, touches: &Touches<'_>) -> bool {
         let named = touches.removes.map(|place| self.existing_name_owner(place.dir, place.name));
         let Some(Ok(n)) = named else { return false };
-        // A key has a record while it gets an object, or has that of a file that was replaced.
+        // An inode without a backing object may still have an object at its key: one that is being
+        // uploaded, or that of a file it replaced. The key then has a state record.
         let has_record = |s3_key: String| matches!(self.key_state(&s3_key), Ok(Some(_)));
         let is_stored = n.layout.backing.is_some()
             || self.target_key(&n).is_ok_and(|s3_key| s3_key.is_some_and(has_record));

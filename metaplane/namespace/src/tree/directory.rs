@@ -14,28 +14,32 @@ use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX, SessionId};
 use ebb_metaplane_protocol::job::{RESERVED, SPILLED};
 use ebb_metaplane_protocol::{Attr, FsError, FsResult, Time};
 
-/// What the state machine knows of a name without S3.
+/// The result of looking up a name in the state machine alone, without asking S3.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LookupState {
     /// The name exists.
     Found {
-        /// Attributes; defaults if `needs_attrs`.
+        /// The inode's attributes. If `needs_attrs` is set, mode and owner are only defaults.
         attr: Attr,
-        /// Whether a HEAD of the object is due first (`SetIngestAttrs`).
+        /// Whether the attributes must still be read from S3 with a HEAD request
+        /// (`SetIngestAttrs`).
         needs_attrs: bool,
     },
     /// The name doesn't exist.
     Absent,
-    /// The directory isn't completely listed: HEAD the file's key, and LIST the directory's prefix.
+    /// The name may exist in S3, because its directory isn't completely listed. The caller must
+    /// HEAD `file_key` and LIST `dir_key`.
     AskS3 {
-        /// Key of a file of this name.
+        /// The S3 key that a file of this name would have.
         file_key: String,
-        /// Prefix (and marker key) of a directory of this name.
+        /// The S3 key prefix that a directory of this name would have; also the key of its marker
+        /// object.
         dir_key: String,
     },
 }
 
-/// Whether `name` may be created in `dir`.
+/// Checks that `name` is a valid file name, and isn't the reserved name `.ebb` in the root
+/// directory.
 pub(crate) fn check_name(dir: InodeId, name: &[u8]) -> FsResult<()> {
     if name.len() > NAME_BYTES_MAX {
         return Err(FsError::NameTooLong);
@@ -53,7 +57,8 @@ pub(crate) fn check_name(dir: InodeId, name: &[u8]) -> FsResult<()> {
 }
 
 impl Reader<'_> {
-    /// The temporary key of an inode. Each metadata shard that ever has the inode uses another key.
+    /// Returns the S3 key below `.ebb/` to which an inode without a path in the bucket is uploaded.
+    /// The key differs for each metadata shard that ever has the inode.
     pub(crate) fn temporary_key(&self, n: &crate::state::inode::Inode) -> FsResult<String> {
         let key = match n.is_in_job() {
             true => format!("{SPILLED}{}/{:016x}", self.counter(Counter::Incarnation)?, n.id.0),
@@ -63,7 +68,8 @@ impl Reader<'_> {
         Ok(if shard.is_first() { key } else { format!("{key}.{}", shard.own) })
     }
 
-    /// The inode that a name shows.
+    /// Looks up a name in a directory, and returns the inode id that clients see. For a hard link,
+    /// that is the linked file.
     pub(crate) fn entry(&self, dir: InodeId, name: &[u8]) -> FsResult<Option<InodeId>> {
         match self.0.get(&key(DIR_ENTRY_TABLE, &[&be(dir.0), name])) {
             None => Ok(None),
@@ -75,8 +81,8 @@ impl Reader<'_> {
         self.any_with_prefix(&key(DIR_ENTRY_TABLE, &[&be(dir.0)]))
     }
 
-    /// Entries in name order after `after_name` (empty: from the start), each with the inode that
-    /// it shows. `.ebb` is left out.
+    /// Returns up to `limit` entries of a directory after `after_name` (empty: from the start),
+    /// sorted by name, each with the inode id that clients see. `.ebb` is left out.
     pub fn entries(
         &self,
         dir: InodeId,
@@ -121,7 +127,8 @@ impl Reader<'_> {
             .collect()
     }
 
-    /// Components of an inode's path. For an unlinked inode: of its last name.
+    /// Returns the components of an inode's path, from the root directory down. For an unlinked
+    /// inode, returns its last path.
     pub fn path_of(&self, inode: InodeId) -> FsResult<Vec<Vec<u8>>> {
         let mut path = Vec::new();
         let mut at = inode;
@@ -137,7 +144,8 @@ impl Reader<'_> {
         Ok(path)
     }
 
-    /// The directory in the root that is `dir`, or is above it. For the root: the root.
+    /// Returns the top-level directory (a child of the root directory) that is `dir` or contains
+    /// it. For the root directory, returns the root directory.
     pub fn top_level_directory(&self, mut dir: InodeId) -> FsResult<InodeId> {
         for _ in 0..KEY_BYTES_MAX {
             match self.find_inode(dir)? {
@@ -148,7 +156,8 @@ impl Reader<'_> {
         Err(corrupt("path: a cycle of directories"))
     }
 
-    /// The prefix of a directory's keys: empty for the root, else ending in `/`.
+    /// Returns the S3 key prefix of a directory: empty for the root directory, otherwise its path
+    /// with a trailing `/`.
     pub fn prefix_of(&self, dir: InodeId) -> FsResult<String> {
         let mut prefix = String::new();
         for name in self.path_of(dir)? {
@@ -163,7 +172,8 @@ impl Reader<'_> {
         Ok(format!("{prefix}{name}{}", if is_dir { "/" } else { "" }))
     }
 
-    /// The key of an inode's path. `None` for the root, for an inode without a name, and in a job.
+    /// Returns the S3 key of an inode's path. `None` for the root directory, for an unlinked inode,
+    /// and for an inode in a job.
     pub fn key_of(&self, inode: InodeId) -> FsResult<Option<String>> {
         let n = self.inode(inode)?;
         self.target_key(&n)
@@ -176,7 +186,8 @@ impl Reader<'_> {
         Ok(Some(self.key_in(&self.prefix_of(n.parent)?, &n.name, n.is_dir())?))
     }
 
-    /// The inode whose own path has the key `s3_key`.
+    /// Returns the inode at the path that corresponds to `s3_key`. For a hard link, that is the
+    /// link's hidden inode.
     pub(crate) fn inode_at_key(&self, s3_key: &str) -> FsResult<Option<InodeId>> {
         let (path, wants_dir) = match s3_key.strip_suffix('/') {
             Some(p) => (p, true),
@@ -193,8 +204,9 @@ impl Reader<'_> {
         Ok((n.is_dir() == wants_dir).then_some(at))
     }
 
-    /// The first name on an object's path that a completely listed directory lacks: the directory,
-    /// and the end of the name in the key. `None`: no name is missing, or a lookup asks S3 for it.
+    /// Finds the first component of an S3 key that is missing from a completely listed directory.
+    /// Returns that directory, and the offset in the key where the component ends. `None`: no
+    /// component is missing, or a lookup would ask S3 for it anyway.
     pub fn unknown_name(&self, s3_key: &str) -> FsResult<Option<(InodeId, usize)>> {
         let mut dir = InodeId::ROOT;
         let mut begin = 0;
@@ -220,8 +232,8 @@ impl Reader<'_> {
         Ok(None)
     }
 
-    /// Whether an inode is an empty directory that exists neither in the bucket nor for any client:
-    /// an object of its name may replace it.
+    /// Whether an inode is an empty, clean directory without a marker object or a delegation.
+    /// Nothing depends on such a directory, so an S3 object of the same name may replace it.
     pub(crate) fn is_obsolete_empty_dir(&self, id: InodeId) -> FsResult<bool> {
         let Some(n) = self.find_inode(id)? else { return Ok(false) };
         let Some(d) = &n.dir else { return Ok(false) };
@@ -237,28 +249,30 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// How far a directory was listed, and the prefix of its keys.
+    /// Returns a directory's S3 key prefix, and how much of that prefix has been listed.
     pub fn directory_origin(&self, dir: InodeId) -> FsResult<(String, Origin)> {
         let n = self.dir_inode(dir)?;
         let origin = n.dir.as_ref().map_or(Origin::Complete, |d| d.origin.clone());
         Ok((self.prefix_of(dir)?, origin))
     }
 
-    /// When a directory became completely listed; `None`: not yet, or the bucket has nothing of it.
+    /// Returns when a directory's listing from S3 was completed. `None`: the listing is incomplete,
+    /// or the directory is in a job and so not in the bucket.
     pub fn listed(&self, dir: InodeId) -> FsResult<Option<Time>> {
         let n = self.dir_inode(dir)?;
         let listed = n.dir.as_ref().filter(|d| d.origin == Origin::Complete && !n.is_in_job());
         Ok(listed.map(|d| d.listed))
     }
 
-    /// The keys that a name has in S3: as a file, and as a directory.
+    /// Returns the two S3 keys that a name in `parent` could have: as a file, and as a directory.
     pub fn s3_names(&self, parent: InodeId, name: &[u8]) -> FsResult<(String, String)> {
         check_name(parent, name)?;
         let prefix = self.prefix_of(parent)?;
         Ok((self.key_in(&prefix, name, false)?, self.key_in(&prefix, name, true)?))
     }
 
-    /// Whether a name exists, or S3 must be asked first.
+    /// Looks up a name without asking S3. The result says that the name exists, is absent, or must
+    /// be looked up in S3.
     pub fn lookup_state(&self, parent: InodeId, name: &[u8]) -> FsResult<LookupState> {
         let dir = self.dir_inode(parent)?;
         self.lookup_in(&dir, name)
@@ -315,7 +329,8 @@ impl Reader<'_> {
                     break;
                 }
             }
-            // Only directories can have incomplete ones below them.
+            // Visit all entries. Files and completely listed subtrees are skipped when they are
+            // popped.
             let mut from = Vec::new();
             loop {
                 let page = self.entries(at, &from, 1000)?;
@@ -336,7 +351,7 @@ impl Ctx<'_> {
         self.kv.delete(&key(DIR_ENTRY_TABLE, &[&be(dir.0), name]));
     }
 
-    /// Changes one inode: load, change, save.
+    /// Loads an inode, applies `change` to it, and saves it.
     pub(crate) fn update(
         &mut self,
         id: InodeId,
@@ -347,7 +362,8 @@ impl Ctx<'_> {
         self.save(n)
     }
 
-    /// Updates a directory after a change of its entries: times, and links by `subdirs`.
+    /// Updates a directory after a change of its entries: sets its times, adds `subdirs` to its
+    /// link count, and makes it dirty.
     pub(crate) fn touch_dir(&mut self, dir: InodeId, subdirs: i32) -> FsResult<()> {
         let now = self.now;
         self.update(dir, |d| {
@@ -357,7 +373,7 @@ impl Ctx<'_> {
         })
     }
 
-    /// Adds to the count of incomplete directories from `dir` up to the root.
+    /// Adds `by` to the count of incompletely listed directories, in `dir` and all its ancestors.
     pub(crate) fn add_unlisted_dir_count(&mut self, dir: InodeId, by: i64) -> FsResult<()> {
         self.update_ancestors(dir, |d| {
             d.incomplete = d.incomplete.saturating_add_signed(by);
@@ -365,7 +381,8 @@ impl Ctx<'_> {
         })
     }
 
-    /// Updates the maximum key length of `dir` and its ancestors after a new entry.
+    /// Raises the recorded maximum S3 key length of `dir` and its ancestors, for a new key that is
+    /// `below` bytes longer than the prefix of `dir`.
     pub(crate) fn raise_max_key_length(&mut self, dir: InodeId, below: usize) -> FsResult<()> {
         let mut depth = below as u32;
         let mut at = dir;
@@ -386,7 +403,8 @@ impl Ctx<'_> {
         }
     }
 
-    /// Applies `change` to a directory and its ancestors while it returns true.
+    /// Applies `change` to a directory and then to each of its ancestors, until `change` returns
+    /// false.
     fn update_ancestors(
         &mut self,
         from: InodeId,

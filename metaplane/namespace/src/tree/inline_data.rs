@@ -20,23 +20,27 @@ use ebb_dataplane_protocol::{
 use ebb_metaplane_protocol::user_table::UserTable;
 use ebb_metaplane_protocol::{FsError, FsResult};
 
-/// Maximum weight of all inline data of a metadata shard. Files of jobs may use half of it.
+/// Maximum bytes of inline data in one metadata shard, not counting the first 2 KiB of each file.
+/// Files of jobs may use half of it.
 const INLINE_TABLE_BYTES_MAX: u64 = 256 << 20;
 
-/// The state of a table of inline data that is so full that it refuses some files.
+/// Describes the table of inline data when it is so full that some new files can't store their data
+/// inline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CrowdedInlineTable {
-    /// The weight of all inline data.
+    /// Bytes of all inline data that count toward the table's limit.
     pub bytes: u64,
-    /// The user with the most inline data, and its weight.
+    /// The user with the most inline data, and how many of that user's bytes count toward the
+    /// limit.
     pub largest: Option<(UserId, u64)>,
 }
 
-/// The weight of the inline data of some accounts.
+/// The bytes of inline data that some quota accounts have stored and reserved, as counted toward
+/// the limit.
 #[derive(Clone, Copy, Debug, Default)]
 struct InlineDataWeight {
     stored: u64,
-    /// What the holders of delegations may still send.
+    /// Bytes of inline data that sessions with delegations may still send in their batches.
     reserved: u64,
 }
 
@@ -49,8 +53,8 @@ impl InlineDataWeight {
         }
     }
 
-    /// Whether a user whose inline data has this weight may add `more`, in a table of `size` bytes
-    /// of which `used` are used.
+    /// Whether a user with this much inline data may add `more` bytes and stay within a fair share.
+    /// The table's limit is `size` bytes, of which all users have taken `used`.
     fn is_within_fair_share(self, more: u64, used: u64, size: u64) -> bool {
         let more = more + self.reserved;
         has_capacity(size as usize, (used + more) as usize, (self.stored + more) as usize)
@@ -71,8 +75,8 @@ impl Inode {
 }
 
 impl Reader<'_> {
-    /// Adds an inode's inline data to a layout of that inode. If the data has changed since the
-    /// layout was made, the layout stays without it: a newer layout exists then.
+    /// Copies an inode's inline data into `layout`. If the data has changed since the layout was
+    /// made, the layout stays without data; a newer layout exists then.
     pub fn fill_layout(&self, inode: InodeId, layout: &mut FileLayout) {
         if layout.inline_bytes > 0 {
             let inline_data = self.0.get(&key(INLINE_DATA_TABLE, &[&be(inode.0)]));
@@ -89,12 +93,12 @@ impl Reader<'_> {
         if layout.lacks_inline_data() { Err(corrupt("inline data")) } else { Ok(layout) }
     }
 
-    /// The weight of the inline data in a user's jobs.
+    /// Sums up the stored and reserved inline data in a user's jobs.
     fn inline_weight_in_jobs_of(&self, user: UserId) -> FsResult<InlineDataWeight> {
         Ok(InlineDataWeight::default().with(self.account(VolumeId::of_jobs(user))?))
     }
 
-    /// The weight of the inline data in a user's volumes and jobs.
+    /// Sums up the stored and reserved inline data in a user's volumes and jobs.
     fn inline_weight_of_user(
         &self,
         user_table: &UserTable,
@@ -106,7 +110,8 @@ impl Reader<'_> {
         })
     }
 
-    /// The weight of all inline data of a volume's owner. Files outside of volumes have no owner.
+    /// Sums up the stored and reserved inline data of the user who owns a volume. Returns zero for
+    /// files outside of all volumes, which have no owner.
     fn inline_weight_of_owner(&self, volume: VolumeId) -> FsResult<InlineDataWeight> {
         let user_table = self.user_table()?;
         let of_table = || user_table.volumes.iter().find(|v| v.id == volume).map(|v| v.owner);
@@ -134,8 +139,8 @@ impl Reader<'_> {
             }
         }
         let (used, size) = (self.counter(Counter::InlineBytes)?, INLINE_TABLE_BYTES_MAX);
-        // The user table may be large. It isn't read if the data would fit even if one user owned
-        // all inline data.
+        // Avoid reading the user table, which may be large: the owner's share needs no check if the
+        // data would fit even with one user owning all inline data.
         let all = InlineDataWeight {
             stored: used,
             reserved: self.counter(Counter::ReservedInlineBytes)?,
@@ -147,9 +152,9 @@ impl Reader<'_> {
                     .is_within_fair_share(weight, used, size)))
     }
 
-    /// Whether a token's late batch may add inline data in a directory. Programs were already told
-    /// that the writes succeeded. So the inline data of other users doesn't count, and the owner
-    /// may exceed its share.
+    /// Whether a batch from a token's ended session may add inline data in a directory. The limit
+    /// is looser than usual, because programs were already told that their writes succeeded: other
+    /// users' data doesn't count, and the owner may exceed its share.
     pub(crate) fn has_space_for_late_inline_data(
         &self,
         weight: u64,
@@ -169,8 +174,8 @@ impl Reader<'_> {
             || fits(self.inline_weight_of_owner(dir.volume)?, INLINE_TABLE_BYTES_MAX))
     }
 
-    /// The state of the table, if it would refuse inline data of the maximum size in some
-    /// directory.
+    /// Describes the table of inline data if it is so full that some directory would refuse inline
+    /// data of the maximum size. Otherwise returns `None`.
     pub fn crowded_inline_table(&self) -> FsResult<Option<CrowdedInlineTable>> {
         let (more, size) = (inline_data_weight(InlineData::BYTES_MAX), INLINE_TABLE_BYTES_MAX);
         let bytes = self.counter(Counter::InlineBytes)?;
@@ -209,7 +214,8 @@ impl Ctx<'_> {
         }
     }
 
-    /// Marks a file whose inline data is damaged as *lost*. Its handles become stale.
+    /// Marks a file as lost because its inline data is damaged. The file can't be opened any more,
+    /// and its handles become stale.
     pub(crate) fn mark_inline_data_lost(&mut self, mut n: LoadedInode) -> FsResult<()> {
         if n.may_hold_dirty_data() || matches!(n.phase, Phase::Sealing(_) | Phase::Flushing(_)) {
             return self.abandon_inode(n.id);
@@ -219,7 +225,8 @@ impl Ctx<'_> {
         self.save(n)
     }
 
-    /// Updates the table and the counters for an inode that is saved or erased.
+    /// Shortens or deletes an inode's stored inline data, and updates the counters of inline data,
+    /// when the inode is saved or deleted.
     pub(crate) fn update_inline_table(
         &mut self,
         inode: InodeId,

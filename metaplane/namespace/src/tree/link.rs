@@ -1,11 +1,12 @@
 //! Hard links: files with several names (PROTOCOL R58).
 //!
-//! A file's inode has one name itself. Each *further name* is a small hidden inode
-//! ([`FileKind::HardLink`]) with its own directory, key and dirty state. So all rules about keys,
-//! renames, conflicts and deletes apply to it as to a file. Its object is a server-side copy of the
-//! file's last stored object. When the file is stored anew, each further name is dirty until its
-//! copy is made, so nothing is clean before all names have the new content. When the file's own
-//! name is removed, the file takes over one of its further names.
+//! A file's inode has one name itself. Each additional name is a small hidden inode
+//! ([`FileKind::HardLink`]) with its own directory, S3 key and dirty state. Comments call only
+//! these additional names *hard links*. All rules about keys, renames, conflicts and deletes apply
+//! to a hard link as to a file. Its object is a server-side copy of the file's last uploaded
+//! object. When the file is uploaded again, each hard link is dirty until its copy is made, so
+//! nothing is clean before all names have the new content. When the file's own name is removed, the
+//! file takes over the name of one of its hard links.
 
 use crate::Reader;
 use crate::state::dirtiness::Phase;
@@ -18,7 +19,7 @@ use ebb_metaplane_protocol::flush::{LinkTag, LinkVersion};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
 impl Inode {
-    /// The file, if this inode is a further name of it.
+    /// If this is the hidden inode of a hard link, returns the file that it links to.
     pub(crate) fn link_of(&self) -> Option<InodeId> {
         match self.kind {
             FileKind::HardLink => u64_at(&self.target, 0).ok().map(InodeId),
@@ -31,18 +32,19 @@ impl Inode {
         self.link_of().unwrap_or(self.id)
     }
 
-    /// The version that marks the objects of all the file's names, for this content and these
-    /// attributes.
+    /// Returns the version that is written into the S3 objects of all names of a hard-linked file,
+    /// so that they can be recognised as one file.
     pub(crate) fn link_version(&self, content: ContentId, meta_version: u64) -> LinkVersion {
         LinkVersion { file: self.id.0, content: content.0, meta_version }
     }
 
-    /// Whether it has further names.
+    /// Whether this is a file with more than one name.
     pub(crate) fn has_links(&self) -> bool {
         !self.is_dir() && self.nlink > 1
     }
 
-    /// Whether it is clean and its object is current (for a further name: the file's last one).
+    /// Whether the inode is clean, and its S3 object is up to date. For a hard link, that means a
+    /// copy of the linked file's latest object.
     pub(crate) fn is_clean_copy(&self) -> bool {
         let at = self.layout.backing.as_ref().map(|b| b.key.as_str());
         self.phase == Phase::Clean && at.is_some_and(|key| self.matches_object_at(key))
@@ -50,7 +52,8 @@ impl Inode {
 }
 
 impl Reader<'_> {
-    /// The inode that has this name as its own: a file, or a further name of one.
+    /// Returns the inode that owns a directory entry. For a hard link, that is the link's hidden
+    /// inode, and not the linked file.
     pub fn holder(&self, dir: InodeId, name: &[u8]) -> FsResult<Option<InodeId>> {
         match self.0.get(&key(DIR_ENTRY_TABLE, &[&be(dir.0), name])) {
             None => Ok(None),
@@ -58,7 +61,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Like [`Self::holder`], for an unlink, rmdir or rename: the name must exist.
+    /// Loads the inode that owns a directory entry (see [`Self::holder`]), for an unlink, rmdir or
+    /// rename. Fails with ENOENT if the name doesn't exist.
     pub(crate) fn existing_name_owner(
         &self,
         parent: InodeId,
@@ -74,12 +78,12 @@ impl Reader<'_> {
         }
     }
 
-    /// The file of a further name; else the inode itself.
+    /// Resolves the hidden inode of a hard link to the linked file. Returns any other id unchanged.
     pub fn file_of(&self, id: InodeId) -> FsResult<InodeId> {
         Ok(self.find_inode(id)?.map_or(id, |n| n.file_id()))
     }
 
-    /// The further names of a file.
+    /// Returns the hidden inodes of a file's hard links.
     pub fn links(&self, file: InodeId) -> FsResult<Vec<InodeId>> {
         self.scan_prefix(&key(HARD_LINK_TABLE, &[&be(file.0)]), None, LINKS_MAX as usize)
             .iter()
@@ -87,7 +91,7 @@ impl Reader<'_> {
             .collect()
     }
 
-    /// A further name whose object equals the file's.
+    /// Returns a hard link of the file whose S3 object is an up-to-date copy of the file's object.
     pub(crate) fn link_with_current_copy(&self, file: InodeId) -> FsResult<Option<InodeId>> {
         for id in self.links(file)? {
             if self.find_inode(id)?.is_some_and(|link| link.is_clean_copy()) {
@@ -98,7 +102,8 @@ impl Reader<'_> {
     }
 }
 
-/// The inode that has an entry's name as its own.
+/// Decodes the value of a directory entry, and returns the inode that owns the name. For a hard
+/// link, that is the link's hidden inode.
 pub(crate) fn name_owner_in_entry(entry: &[u8]) -> FsResult<InodeId> {
     u64_at(entry, if entry.len() > 8 { 8 } else { 0 }).map(InodeId)
 }
@@ -125,8 +130,8 @@ impl Ctx<'_> {
             return Err(FsError::CrossDevice);
         }
         if n.nlink == 0 {
-            // An unlinked file gets no new name. A file that never had one was made for this
-            // (O_TMPFILE).
+            // An unlinked file can't be linked again. Only a tmpfile (O_TMPFILE), which never had a
+            // name, can get one.
             if !n.name.is_empty() {
                 return Err(FsError::NotFound);
             }
@@ -152,7 +157,8 @@ impl Ctx<'_> {
         link.target = be(inode.0).to_vec();
         link.mark_dirty(self.now);
         if n.nlink == 1 {
-            // Its object must be stored again, with the link tag.
+            // The file gets its first hard link. Its object must be uploaded again, with the link
+            // tag that identifies the objects of all its names.
             n.meta_version += 1;
             n.mark_dirty(self.now);
         }
@@ -166,7 +172,8 @@ impl Ctx<'_> {
         Ok(OpOutcome::Attr(attr))
     }
 
-    /// Saves a new name of a file with its entry.
+    /// Saves the hidden inode of a hard link, with its directory entry and its record in the table
+    /// of hard links.
     pub(crate) fn put_link(&mut self, link: LoadedInode) -> FsResult<()> {
         let (parent, name) = (link.parent, link.name.clone());
         self.kv.put(&key(HARD_LINK_TABLE, &[&be(link.file_id().0), &be(link.id.0)]), &[]);
@@ -174,7 +181,8 @@ impl Ctx<'_> {
         self.save(link)
     }
 
-    /// Writes the entry of an inode under a name.
+    /// Writes the directory entry for an inode. The entry of a hard link has two ids: the linked
+    /// file's, and that of the link's hidden inode.
     pub(crate) fn put_entry_of(&mut self, dir: InodeId, name: &[u8], n: &Inode) {
         match n.link_of() {
             Some(file) => {
@@ -185,7 +193,8 @@ impl Ctx<'_> {
         }
     }
 
-    /// Removes a further name of a file, whose entry is already deleted.
+    /// Deletes the hidden inode of a hard link, and lowers the file's link count. The caller has
+    /// deleted the directory entry.
     pub(crate) fn drop_link(&mut self, link: LoadedInode, file: InodeId) -> FsResult<()> {
         self.remove_inode(link)?;
         let now = self.now;
@@ -199,9 +208,9 @@ impl Ctx<'_> {
         }
     }
 
-    /// Moves a file whose own name was removed to one of its further names. Prefers a name whose
-    /// object equals the file's, and takes that object over. Returns `false` if there is no further
-    /// name.
+    /// Gives a file whose own name was removed the name of one of its hard links. Prefers a link
+    /// whose S3 object is up to date, and takes that object over. Returns `false` if the file has
+    /// no hard link.
     pub(crate) fn move_to_other_hard_link(&mut self, mut n: LoadedInode) -> FsResult<bool> {
         let first = match self.read().link_with_current_copy(n.id)? {
             None => self.read().links(n.id)?.first().copied(),
@@ -218,7 +227,8 @@ impl Ctx<'_> {
         let same = link.layout.backing.clone().filter(|_| idle && link.is_clean_copy());
         match (same, n.layout.backing.clone()) {
             (Some(theirs), Some(mine)) => {
-                // Must come before the record with the etag changes.
+                // Release the old key before saving the inode, because the key's expected etag is
+                // read from the saved record.
                 self.release_key(&mine.key, n.id)?;
                 let limit = mine.limit.min(theirs.length);
                 let at = theirs.key.clone();
@@ -238,7 +248,8 @@ impl Ctx<'_> {
         Ok(true)
     }
 
-    /// Marks the further names of a file as dirty, because the file has a new object.
+    /// Marks all hard links of a file as dirty, so that the file's new S3 object is copied to their
+    /// keys.
     pub(crate) fn mark_links_dirty(&mut self, file: InodeId, since: Time) -> FsResult<()> {
         for id in self.read().links(file)? {
             let Some(mut link) = self.read().find_inode(id)? else { continue };
@@ -250,14 +261,16 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Joins an inode with others whose objects have the same link tag: they are names of one file.
-    /// The first one found is the file. If it has changed since, the others get its new content.
+    /// Restores hard links among files imported from S3: objects with the same link tag are names
+    /// of one file. The first inode found with a tag stays the file, and later ones become its hard
+    /// links. If the file has changed since, these links get its new content.
     pub(crate) fn merge_by_link_tag(&mut self, id: InodeId, tag: LinkTag) -> FsResult<()> {
         let mut n = self.read().inode(id)?;
         if !n.is_file() || n.phase != Phase::Clean || n.nlink != 1 || self.read().is_open(id) {
             return Ok(());
         }
-        // Joining can make names dirty, which a read-only cluster must not do (R105).
+        // Restoring a hard link can make it dirty, which a read-only cluster must not do (R105). So
+        // the names stay separate files.
         if self.read().is_read_only()? {
             return Ok(());
         }
@@ -277,8 +290,8 @@ impl Ctx<'_> {
         let Some(mut file) = first.filter(|f| may(f) && !f.lost) else {
             self.unregister_link_tag(&mut n);
             self.kv.put(&place, &[be(id.0), be(n.layout.content.0)].concat());
-            // The file needs the tag to find its record in the join table. Regular files have no
-            // other use for `target`.
+            // Keep the link tag in `target`, which regular files don't otherwise use, so that the
+            // file can later delete its record in the table of link tags.
             n.target = tag.0.to_vec();
             return self.save(n);
         };
@@ -295,7 +308,8 @@ impl Ctx<'_> {
         self.put_link(n)
     }
 
-    /// Makes sure that no inode found later joins this file.
+    /// Removes a file from the table of link tags, so that no object imported from S3 later becomes
+    /// a hard link to it.
     pub(crate) fn unregister_link_tag(&mut self, n: &mut Inode) {
         if n.is_file() && !n.target.is_empty() {
             let place = key(LINK_TAG_TABLE, &[&n.target]);
@@ -306,7 +320,7 @@ impl Ctx<'_> {
         }
     }
 
-    /// Makes the further names of a deleted file names of `new`.
+    /// Points all hard links of the deleted file `old` to the file `new`.
     pub(crate) fn relink(&mut self, old: InodeId, new: InodeId) -> FsResult<()> {
         let links = self.read().links(old)?;
         for &id in &links {
@@ -318,8 +332,8 @@ impl Ctx<'_> {
         self.update(new, |n| n.nlink = 1 + links.len() as u32)
     }
 
-    /// Splits up a file that can't be restored: each further name becomes a separate file with its
-    /// own object, or is removed.
+    /// Detaches the hard links of a file whose content is lost. A link that has an S3 object
+    /// becomes a separate file with that object. The other links are removed.
     pub(crate) fn split_links(&mut self, file: InodeId) -> FsResult<()> {
         let n = self.read().inode(file)?;
         if !n.has_links() {
@@ -340,7 +354,8 @@ impl Ctx<'_> {
                     (link.atime, link.mtime, link.ctime) = (times.0, times.1, self.now);
                     link.attrs_complete = false;
                     link.stored_meta = link.meta_version;
-                    // If a copy in flight still lands, it counts as an outside change.
+                    // The new file keeps its existing object. If S3 still executes a copy that is
+                    // in flight, that is handled like a change by another program.
                     let in_place = self.read().target_key(&link)?.as_ref() == Some(&b.key);
                     link.phase = if in_place { Phase::Clean } else { Phase::Dirty };
                     self.put_entry(parent, &name, id);

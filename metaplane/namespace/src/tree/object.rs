@@ -1,4 +1,5 @@
-//! Changes of names as S3 makes them (docs/change/PROTOCOL-GATEWAY.md, R127).
+//! Variants of mkdir and delete with the semantics of S3, for the gateway
+//! (docs/change/PROTOCOL-GATEWAY.md, R127).
 //!
 //! An *implied* directory is clean and has no marker: it exists only for the keys below it. These
 //! operations make no directory dirty, so the bucket gets no key that its client didn't put.
@@ -33,7 +34,8 @@ impl Inode {
 }
 
 impl Reader<'_> {
-    /// Whether an inode has this key as its path, and has or will have an object there.
+    /// Whether an object must stay at this S3 key, because an inode's path has the key. False for
+    /// the marker of a directory that must have no marker.
     pub(crate) fn is_key_wanted(&self, s3_key: &str) -> FsResult<bool> {
         let Some(id) = self.inode_at_key(s3_key)? else { return Ok(false) };
         let wants_none =
@@ -57,7 +59,8 @@ impl Ctx<'_> {
         })
     }
 
-    /// Makes an implied directory. It has the mode and the owner of `owner`.
+    /// Creates a clean directory that gets no marker object in S3, with the mode, user and group in
+    /// `owner`.
     pub(crate) fn mkdir_without_marker(
         &mut self,
         parent: InodeId,
@@ -107,13 +110,14 @@ impl Ctx<'_> {
         Ok(OpOutcome::Done)
     }
 
-    /// Deletes the marker of a directory that has entries.
+    /// Deletes the marker object of a directory that has entries. The directory itself stays.
     fn delete_dir_marker(&mut self, mut n: LoadedInode) -> FsResult<OpOutcome> {
         self.read().refuse_in_shutdown()?;
         if !n.attrs_complete {
             return Err(crate::again(crate::why::ATTRIBUTES));
         }
-        // Only the marker keeps a policy, such as write-through, for the next cluster.
+        // Keep the marker if the directory has extended attributes, such as a write-through policy:
+        // only the marker preserves them in the bucket.
         if n.has_xattrs() {
             return Ok(OpOutcome::Done);
         }
@@ -121,7 +125,8 @@ impl Ctx<'_> {
             return Err(crate::again(crate::why::SEALING));
         }
         let (id, key) = (n.id, self.read().target_key(&n)?);
-        // The key's state follows from the inode's record, so it is written first.
+        // Release the key before saving the inode, because the key's expected etag is read from the
+        // saved record.
         let old = n.layout.backing.take();
         if let Some(old) = &old {
             self.release_key(&old.key, id)?;

@@ -80,7 +80,8 @@ impl Reader<'_> {
         self.refuse_in_shutdown()
     }
 
-    /// The inode that a name shows.
+    /// Looks up a name that must exist, and loads the inode that clients see. For a hard link, that
+    /// is the linked file.
     pub(crate) fn lookup_existing(&self, parent: InodeId, name: &[u8]) -> FsResult<LoadedInode> {
         self.check_name_in_this_shard(parent, name)?;
         self.dir_inode(parent)?;
@@ -224,7 +225,8 @@ impl Ctx<'_> {
         Ok(n)
     }
 
-    /// A dirty inode that a client makes. It isn't saved yet.
+    /// Builds the record of a dirty inode that a client creates in `parent`. The caller must save
+    /// it.
     pub(crate) fn new_inode(
         &mut self,
         parent: InodeId,
@@ -283,8 +285,8 @@ impl Ctx<'_> {
     ) -> FsResult<OpOutcome> {
         let mut n = self.read().file_inode(inode)?;
         self.read().check_handle_limit(session)?;
-        // Writers need all attributes. For a reader, the leader decides whether they are fetched
-        // (R108).
+        // A writer needs the file's complete attributes, so the leader must first fetch them from
+        // S3. For a reader, the leader decides whether to fetch them (R108).
         if !n.attrs_complete && (open.write || open.truncate) {
             return Err(crate::again(crate::why::ATTRIBUTES));
         }
@@ -302,7 +304,7 @@ impl Ctx<'_> {
         }
         if open.write {
             n.check_grant_write(0).or_else(|e| match e {
-                // The file is about to become empty.
+                // The file's current size doesn't matter, because this open truncates it to zero.
                 FsError::TooLarge if open.truncate => Ok(()),
                 e => Err(e),
             })?;
@@ -349,7 +351,8 @@ impl Ctx<'_> {
             self.read().check_quota_for_write(&n, write_end)?;
             n.grant_write(write_end, self.now)?;
             if self.read().has_byte_quota(n.volume) {
-                // Doesn't double the limit: the quota would count more than the client asked for.
+                // Under a quota, undo the doubling of the allocation limit: it would allow more
+                // bytes than the quota check covered.
                 n.alloc_limit = reserved.max(round_up_to_stripes(n.size.max(write_end)));
             }
             if !h.write {
@@ -395,7 +398,8 @@ impl Ctx<'_> {
         if n.merge_commit(c, self.now)? {
             n.record_attr_change_at(c.mtime.unwrap_or(self.now), self.now);
         }
-        // Many grants together may exceed the quota, although each of them fitted (R123).
+        // Check the quota again: each write grant fitted by itself, but many of them together may
+        // far exceed the quota (R123).
         if n.size > before && self.read().is_far_over(n.volume, (n.size - before) * n.copies()) {
             return Err(FsError::QuotaExceeded);
         }
@@ -455,7 +459,8 @@ impl Ctx<'_> {
         Ok(OpOutcome::Attr(attr))
     }
 
-    /// Grows a file as a write of no bytes at `size` would, with its grant and its commit.
+    /// Extends a file to `size` bytes, like a write of no bytes at that offset. Does nothing if the
+    /// file is already that long.
     fn extend(&mut self, session: SessionId, inode: InodeId, size: u64) -> FsResult<OpOutcome> {
         let mut n = self.read().file_inode(inode)?;
         if size > n.size {
@@ -473,7 +478,8 @@ impl Ctx<'_> {
         Ok(OpOutcome::Attr(attr))
     }
 
-    /// Removes an entry and its inode. Dirtiness, key and data go in the same command (I6).
+    /// Removes an inode's directory entry, and deletes the inode if nothing else refers to it. The
+    /// same command schedules the delete of its S3 object and its data (I6).
     pub(crate) fn remove_name(&mut self, n: &LoadedInode) -> FsResult<OpOutcome> {
         let key = self.read().target_key(n)?;
         self.delete_entry(n.parent, &n.name);
@@ -484,7 +490,8 @@ impl Ctx<'_> {
 }
 
 impl Inode {
-    /// Merges a writer's report. Returns whether anything changed. On an error nothing has.
+    /// Applies a writer's report of end offsets, mtime and attributes to the inode. Returns whether
+    /// anything changed. After an error the inode is unchanged.
     pub(crate) fn merge_commit(&mut self, c: &CommitWrite, now: Time) -> FsResult<bool> {
         if c.ends.iter().any(|&(g, end)| end > self.alloc_limit || g > self.generation) {
             return Err(FsError::Invalid("no grant covers these writes".into()));
@@ -507,7 +514,8 @@ impl Inode {
     }
 }
 
-/// Applies changes other than the size. Returns whether there were any.
+/// Applies the mode, owner and times of a `setattr` to an inode, but not the size. Returns whether
+/// any of them was given.
 fn apply_attrs(n: &mut Inode, set: &SetAttr, now: Time) -> bool {
     let time = |t: TimeChange| match t {
         TimeChange::Now => now,

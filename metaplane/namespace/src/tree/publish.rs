@@ -1,8 +1,9 @@
-//! Files that appear with all their bytes (PROTOCOL R50). A small file brings them as inline data
-//! (R142). Any other file was reserved and written before.
+//! Creates files atomically, with all their bytes (PROTOCOL R50). A small file brings its bytes as
+//! inline data (R142). A larger file was first created as a tmpfile, written, and now gets its
+//! name.
 //!
-//! A reserved file is a tmpfile: it never had a name, and is open and dirty from the start (I2).
-//! When its session ends, it is fenced and removed like any unlinked file.
+//! Such a tmpfile (a *reserved* file) is open and dirty from the start (I2). If its session ends
+//! first, it is fenced and removed like any unlinked file.
 
 use crate::Reader;
 use crate::state::client_records::Handle;
@@ -20,7 +21,7 @@ use ebb_metaplane_protocol::xattr::{self, XattrMode};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Time};
 
 impl Reader<'_> {
-    /// The reserved file of a handle, if it can still get a name.
+    /// Loads the tmpfile that a handle has open. Fails if the file has a name, or ever had one.
     fn tmpfile_of_handle(
         &self,
         session: SessionId,
@@ -29,17 +30,20 @@ impl Reader<'_> {
     ) -> FsResult<LoadedInode> {
         let handle = self.handle(session, handle)?.filter(|h| h.inode == commit.inode);
         let n = self.file_inode(handle.ok_or(FsError::Stale)?.inode)?;
-        // A file that had a name before has state at that name's key.
+        // An unlinked file can't get a new name, because it may still have state at the S3 key of
+        // its old name.
         if n.nlink > 0 || !n.name.is_empty() {
             return Err(FsError::Invalid("the file has, or had, a name".into()));
         }
         Ok(n)
     }
 
-    /// Checks whether a reserved file may get a name in a directory.
+    /// Checks whether a tmpfile may get a name in a directory: volume, pool, job and quota must
+    /// allow it.
     fn check_tmpfile_can_be_linked(&self, dir: &Inode, file: &LoadedInode) -> FsResult<()> {
         self.check_same_volume(file, dir)?;
-        // A reserved file is in a directory's pool only if it was made for that directory.
+        // If the directory has a replication policy, the tmpfile must have been created in that
+        // policy's pool. A file can't change its pool.
         let needs_other_pool = self
             .replication_policy(dir)?
             .is_some_and(|copies| copies.pool() != Some(file.id.pool()));
@@ -49,7 +53,8 @@ impl Reader<'_> {
         self.check_quota_for_tmpfile_link(file, dir)
     }
 
-    /// Checks whether a new file may get a name. Returns the inode that it replaces.
+    /// Checks whether a new file may get this name, under the condition `replace`. Returns the
+    /// existing inode that the file would replace, if any.
     fn check_replacing(
         &self,
         dir: &Inode,
@@ -64,7 +69,8 @@ impl Reader<'_> {
             return self.check_free_name(dir, name, false).map(|()| None);
         };
         let n = self.inode(old)?;
-        // A further name of a file has an inode of its own, which no client sees.
+        // Compare with the file that clients see under this name. `n` may be the hidden inode of a
+        // hard link.
         let shown = || self.lookup_existing(dir.id, name).map(|file| (file.id, file.ctime));
         match replace {
             Replace::Any => {}
@@ -107,12 +113,14 @@ impl Ctx<'_> {
         Ok(OpOutcome::Opened { attr, handle, grant, created: true })
     }
 
-    /// Makes a file appear with all its bytes. Each check comes before the first change.
+    /// Creates a file with all its bytes in one step, from inline data or from a written tmpfile.
+    /// All checks come before the first change, so a failure changes nothing.
     pub(crate) fn publish(&mut self, session: SessionId, p: &Publish) -> FsResult<OpOutcome> {
         let (r, owner) = (self.read(), Permissions { mode: p.mode, uid: p.uid, gid: p.gid });
         let is_object = matches!(p.source, Source::Reserved { object: Some(_), .. });
         let dir = match r.dir_inode(p.parent) {
-            // The file is still good, and the gateway makes the directory again (R127).
+            // Only the directory is gone, not the uploaded tmpfile. ENOENT makes the gateway create
+            // the directory again and retry (R127).
             Err(FsError::Stale) if is_object => return Err(FsError::NotFound),
             dir => dir?,
         };
@@ -184,8 +192,8 @@ impl Ctx<'_> {
         }
         self.raise_max_key_length(parent, name.len())?;
         if backed {
-            // The file was stored already, when its node was drained: the object moves to the
-            // name's key.
+            // The tmpfile was already uploaded to a temporary key, when its data node was drained.
+            // Its object will move to the new name's key, so no delete may stay scheduled there.
             let s3_key = self.read().key_in(&self.read().prefix_of(parent)?, &name, false)?;
             self.update_delete_decision(&s3_key)?;
         }

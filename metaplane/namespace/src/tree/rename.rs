@@ -27,7 +27,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Checks whether an inode may replace `target`.
+    /// Checks whether a rename may replace `target`: both must be directories or both not, and a
+    /// directory must be empty and not delegated.
     pub(crate) fn check_rename_target(
         &self,
         session: SessionId,
@@ -54,7 +55,8 @@ impl Reader<'_> {
         Ok(true)
     }
 
-    /// Checks whether an inode may move to a directory: completely listed, and no key too long.
+    /// Checks whether an inode may be renamed into the directory `to`: no S3 key may become too
+    /// long, and a directory's subtree must be completely listed.
     fn check_move(&self, n: &Inode, to: InodeId, name: &[u8]) -> FsResult<()> {
         let Some(d) = &n.dir else { return self.check_key_length(to, name.len()) };
         if d.incomplete > 0 {
@@ -63,7 +65,8 @@ impl Reader<'_> {
         self.check_all_mappable(n.id)?;
         let below = name.len() + 1 + d.deepest as usize;
         self.check_key_length(to, below)?;
-        // The keys in a client's queue may be longer than the deepest one here.
+        // Clients with delegations may have created longer paths that they haven't reported yet. So
+        // near the key length limit, recall the delegations first.
         let is_long = self.prefix_of(to)?.len() + below > PREFIX_BYTES_MAX;
         match is_long && !self.delegates(n.volume)?.is_empty() {
             true => Err(crate::again(crate::why::DELEGATED_BELOW)),
@@ -150,7 +153,8 @@ impl Ctx<'_> {
                 }
             }
         }
-        // The paths changed: decide again about the objects at the old keys and at the new ones.
+        // Both paths have changed, so decide again whether the S3 objects at the old key and at the
+        // new key must be deleted.
         if let Some(k) = old_key {
             self.update_delete_decision(&k)?;
         }
@@ -158,7 +162,8 @@ impl Ctx<'_> {
         Ok(OpOutcome::Done)
     }
 
-    /// Gives an inode its new place. Its object is no longer at the key of its path.
+    /// Updates a renamed inode: sets its parent and name, and makes it dirty so that its S3 object
+    /// moves to the new key. For a directory, also queues the traversal of its subtree.
     fn set_new_name(&mut self, n: &Inode, to: Place<'_>, old_key: Option<&str>) -> FsResult<()> {
         let now = self.now;
         self.update(n.id, |n| {

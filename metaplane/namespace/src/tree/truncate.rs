@@ -1,4 +1,4 @@
-//! Truncates, and the ends of writes that clients report (PROTOCOL §4).
+//! Truncates, and the end offsets of writes that clients report (PROTOCOL §4).
 //!
 //! A truncate starts a new generation, so that a running flush can't make the file clean. It lowers
 //! the valid length of the object, so that no read and no copy goes past the new end. It also clips
@@ -27,10 +27,11 @@ impl Inode {
         Ok(())
     }
 
-    /// Sets the size. Returns the notice for the primaries.
+    /// Sets the file's size. Returns the message that tells the primaries of the truncate, if they
+    /// need one.
     ///
-    /// Uncommitted writes may reach past `self.size`. So even an extension becomes a pending
-    /// truncate if a node may have dirty data: it may shorten such writes.
+    /// Writes that no client has reported yet may reach past `self.size`. So if data nodes may have
+    /// dirty data, even an extension is sent as a truncate: it may shorten such writes.
     pub(crate) fn resize(&mut self, size: u64, now: Time) -> FsResult<Option<Notice>> {
         self.check_resize(size)?;
         let dirty_data = self.may_hold_dirty_data();
@@ -69,8 +70,8 @@ impl Inode {
         }))
     }
 
-    /// Raises the allocation limit so that it covers `end`. The limit is in whole stripes, and at
-    /// least doubles.
+    /// Raises the file's allocation limit, so that write grants cover the offset `end`. The limit
+    /// is a multiple of the stripe size, and at least doubles when it rises.
     pub(crate) fn reserve(&mut self, end: u64) -> FsResult<()> {
         if end > FILE_BYTES_MAX {
             return Err(FsError::TooLarge);
@@ -82,29 +83,33 @@ impl Inode {
         Ok(())
     }
 
-    /// Remembers a truncate for clipping late commits. Keeps only the truncates that still have an
-    /// effect, in order of generation and of `at`.
+    /// Remembers a truncate, so that it caps the end offsets of earlier writes that are reported
+    /// late. Drops older truncates that this one supersedes, so the list stays sorted by generation
+    /// and by size.
     fn remember_truncate(&mut self, truncate: PendingTruncate) {
         self.clips.retain(|c| c.at < truncate.at);
         self.clips.push(truncate);
         if self.clips.len() > REMEMBERED_TRUNCATES_MAX {
-            // This can only be too lenient: after a very late commit, a hole may reappear at the
-            // end. It never loses acknowledged bytes.
+            // Forget the oldest truncate. At worst, a very late report then regrows the file by a
+            // hole. No acknowledged bytes are lost.
             self.clips.remove(0);
         }
     }
 
-    /// Clips all writes so far at `at`, whichever client or node reports them.
+    /// Caps the end offsets of all writes so far at `at`, whichever client or data node reports
+    /// them later.
     pub(crate) fn clip_all_at(&mut self, at: u64) {
         self.remember_truncate(PendingTruncate { generation: self.generation, at });
     }
 
-    /// The end of a write at `generation`, clipped by later truncates.
+    /// Returns the end offset of a write in `generation`, capped by the truncates that followed the
+    /// write.
     pub(crate) fn clip_end_offset(&self, generation: Generation, end: u64) -> u64 {
         self.clips.iter().filter(|c| c.generation >= generation).fold(end, |e, c| e.min(c.at))
     }
 
-    /// Merges an end from a writer's or a seal's report.
+    /// Grows the file to an end offset that a writer or a seal has reported, unless a later
+    /// truncate caps that offset.
     pub(crate) fn merge_end_offset(&mut self, generation: Generation, end: u64) {
         let end = self.clip_end_offset(generation, end);
         if end > self.size {

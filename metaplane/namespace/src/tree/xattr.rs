@@ -22,7 +22,8 @@ impl Reader<'_> {
         record.ok_or_else(|| corrupt("inode: its extended attributes are missing"))
     }
 
-    /// The record of an inode in the table.
+    /// Reads and validates the stored record of an inode's extended attributes. `None`: there is no
+    /// record.
     pub(crate) fn xattr_record(&self, inode: InodeId) -> FsResult<Option<Xattrs>> {
         let Some(bytes) = self.0.get(&key(XATTR_TABLE, &[&be(inode.0)])) else { return Ok(None) };
         let xattrs: Xattrs = codec::decode(&bytes).map_err(|_| corrupt("extended attributes"))?;
@@ -57,7 +58,8 @@ impl Ctx<'_> {
             self.read().check_policy(&n, copies)?;
             self.maps().create_pool_groups(copies.and_then(Copies::pool).unwrap_or(0))?;
         }
-        // The root has no marker that would keep it, and each metadata shard has a root of its own.
+        // The root directory can't have this setting: it has no marker object to store it in, and
+        // each metadata shard has a root directory of its own.
         if name == xattr::DURABILITY && value.is_some() && (!n.is_dir() || n.id == InodeId::ROOT) {
             return crate::nodes::map::refused(
                 "user.ebb.durability is for directories below the root",
@@ -81,7 +83,8 @@ impl Ctx<'_> {
         n.set_has_xattrs(!xattrs.is_empty());
     }
 
-    /// Repair: keeps and stores extended attributes whose inode has no flag for them.
+    /// Repairs a record of extended attributes for `ebb fsck`. A valid record whose inode lacks the
+    /// flag for it is kept, and flushed to S3. An invalid or orphaned record is deleted.
     pub(crate) fn repair_xattrs(&mut self, inode: InodeId) -> FsResult<()> {
         let n = self.read().find_inode(inode)?;
         match (n, self.read().xattr_record(inode)) {
@@ -98,8 +101,8 @@ impl Ctx<'_> {
         }
     }
 
-    /// Repair: the record is missing. If S3 has the inode's last state, the attributes are read
-    /// again from its object.
+    /// Repairs an inode whose record of extended attributes is missing. If the inode is clean and
+    /// has an S3 object, its attributes will be read from that object again.
     pub(crate) fn handle_missing_xattrs(
         &mut self,
         mut n: crate::state::inode::LoadedInode,

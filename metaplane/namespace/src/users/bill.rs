@@ -16,22 +16,22 @@ use ebb_metaplane_protocol::{FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Adds up bytes times time.
+/// Accumulates a volume's storage use over time, in byte-milliseconds, for the bill.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct UsageMeter {
-    /// The bytes that data nodes held at the last usage scan.
+    /// The bytes of the volume that data nodes held at the last usage scan.
     cached: Cached,
-    /// The sums reach up to this time, in ms.
+    /// The time up to which `sums` has accumulated the usage, in milliseconds since the Unix epoch.
     until_ms: i64,
     sums: Used,
-    /// The part of the sums that is in lines.
+    /// The part of `sums` that was already copied into billing lines.
     billed: Used,
-    /// The peak of the volume's bytes.
+    /// The highest total size that the volume's files have ever had, in bytes.
     pub(crate) peak_bytes: u64,
 }
 
 impl Account {
-    /// All that the volume has used until `now`.
+    /// Returns the volume's accumulated usage up to `now`, in byte-milliseconds.
     pub(crate) fn used_until(&self, now: Time) -> Used {
         let UsageMeter { cached, until_ms, sums, .. } = self.meter;
         let ms = (now.0 / 1_000_000).saturating_sub(until_ms).max(0) as u128;
@@ -40,7 +40,8 @@ impl Account {
         sums.plus(Used { stored, device, memory })
     }
 
-    /// Brings the sums up to `now`. Must come before each change of the bytes.
+    /// Accumulates the volume's usage up to `now`. Call this before each change of the volume's
+    /// bytes, so that the elapsed time is billed at the old size.
     pub(crate) fn advance_usage_meter(&mut self, now: Time) {
         self.meter.sums = self.used_until(now);
         self.meter.until_ms = now.0 / 1_000_000;
@@ -68,7 +69,8 @@ impl Reader<'_> {
         Ok(volumes.chain(jobs).collect())
     }
 
-    /// All lines, by hour. The hour of `now` includes the meters' sums that aren't in lines yet.
+    /// Returns all billing lines, grouped by hour. The current hour also includes the usage that
+    /// isn't in a stored line yet.
     pub fn hours(&self, now: Time) -> FsResult<Hours> {
         let mut hours: BTreeMap<u64, Vec<Line>> = BTreeMap::new();
         for (k, v) in self.scan_prefix(&[BILL_LINE_TABLE], None, usize::MAX) {
@@ -86,7 +88,7 @@ impl Reader<'_> {
         Ok(hours.into_iter().collect())
     }
 
-    /// The first hour that has lines, if it is over.
+    /// Returns the earliest hour that has billing lines, provided that this hour has ended.
     pub fn past_hour(&self) -> FsResult<Option<u64>> {
         let first = self.scan_prefix(&[BILL_LINE_TABLE], None, 1).pop().map(|(k, _)| u64_at(&k, 1));
         let now = hour_of(self.clock()?);
@@ -109,8 +111,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Moves the unbilled part of a meter's sums into a line. Must come before the account is
-    /// closed.
+    /// Adds a volume's unbilled usage to its billing line for the current hour. Call this before
+    /// the volume's account is closed, or that usage is never billed.
     pub(crate) fn bill(
         &mut self,
         user_table: &UserTable,
@@ -136,7 +138,8 @@ impl Ctx<'_> {
         self.add_line(volume, line(user_table, owner, path, used))
     }
 
-    /// Closes the account of a job that has ended, unless its owner still pays for open files.
+    /// Bills an ended job, and closes its quota account unless unlinked files of the job are still
+    /// open. Returns whether the account was closed.
     pub(crate) fn close_account(
         &mut self,
         user_table: &UserTable,
@@ -152,8 +155,8 @@ impl Ctx<'_> {
         Ok(is_closed)
     }
 
-    /// Applies the result of a usage scan. A volume that the scan doesn't name has nothing in the
-    /// cache.
+    /// Applies a usage scan, which reports each volume's bytes on the data nodes, and updates the
+    /// billing lines. A volume that the scan omits has no bytes there.
     pub(crate) fn apply_usage_scan(&mut self, usage_scan: &UsageScan) -> FsResult<()> {
         let (user_table, usage_scan) =
             (self.read().user_table()?, BTreeMap::from_iter(usage_scan.iter().copied()));
@@ -161,8 +164,8 @@ impl Ctx<'_> {
             if path[1..] == *JOBS_PATH && self.close_account(&user_table, volume, path.clone())? {
                 continue;
             }
-            // If the table of lines is full because the bucket accepts none, the meters keep the
-            // sums.
+            // The table of billing lines fills up if they can't be written to the bucket. The usage
+            // then stays in the accounts, and is billed later.
             if self.has_space_for_lines()? {
                 self.bill(&user_table, volume, owner, path)?;
             }
@@ -178,7 +181,7 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Deletes the lines of an hour that the bucket has.
+    /// Deletes the billing lines of an hour, after the leader has written them to the bucket.
     pub(crate) fn delete_bill_lines_of_hour(&mut self, hour: u64) {
         for (k, _) in self.read().scan_prefix(&key(BILL_LINE_TABLE, &[&be(hour)]), None, usize::MAX)
         {

@@ -1,13 +1,13 @@
 //! Jobs (docs/use/JOBS.md; PROTOCOL R86 to R92): each has a record, and a directory
 //! `.ebb/jobs/LABEL-NUMBER`.
 //!
-//! Everything from `.ebb` down is marked ([`Inode::is_in_job`]). It has no key in S3. So no
-//! listing or dump includes it. If data nodes can't keep a file, the leader stores it at a
-//! temporary key. Only from then on the file enters the dirty queue. The object goes with the file.
+//! Everything from `.ebb` down is marked ([`Inode::is_in_job`]). It has no key in S3. So no listing
+//! or dump includes it. If data nodes can't keep a file, the leader stores it at a temporary key.
+//! Only from then on the file enters the dirty queue. The object goes with the file.
 //!
 //! When a job ends, its directory gets the name `LABEL~NUMBER`. From then on no name can be added
-//! anywhere below it, and [`Jobs::clean_up_jobs`] removes what is there. Open files stay until they are
-//! closed, as after an unlink.
+//! anywhere below it, and [`Jobs::clean_up_jobs`] removes what is there. Open files stay until they
+//! are closed, as after an unlink.
 
 use crate::Reader;
 use crate::state::counters::Counter;
@@ -25,13 +25,13 @@ use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Names that are read at a time from a directory that is being removed.
+/// Number of directory entries that are read at a time while the files of an ended job are removed.
 const NAMES_PER_REMOVAL_PAGE: usize = 16;
 /// When a job has ended, this character precedes the number in its directory's name. No label
 /// contains it.
 const ENDED_JOB_SEPARATOR: u8 = b'~';
 
-/// The record of a job.
+/// The stored record of a job: a temporary directory below `.ebb/jobs`, with its own volume.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Job {
     label: String,
@@ -39,7 +39,7 @@ pub(crate) struct Job {
     pub(crate) volume: VolumeId,
     /// The session whose lease keeps the job alive.
     holder: SessionId,
-    /// The job lives at least until then, even without a holder.
+    /// The job stays alive at least until this time, even if the session in `holder` ends.
     until: Time,
     begun: Time,
     hints: JobHints,
@@ -47,13 +47,13 @@ pub(crate) struct Job {
 }
 
 impl Job {
-    /// As [`JobInfo::path`].
+    /// Returns the path of the job's directory, as shown in [`JobInfo::path`].
     pub(crate) fn path(&self, number: u64) -> String {
         format!("/.ebb/jobs/{}-{number}", self.label)
     }
 }
 
-/// The error for a change of `.ebb` itself.
+/// Returns the error for an attempt to create, remove or change the reserved directory `.ebb`.
 pub(crate) fn tmpfile_of_handle() -> FsError {
     FsError::NotPermitted(".ebb is reserved: `ebb job begin` makes a directory there".into())
 }
@@ -80,7 +80,8 @@ impl Reader<'_> {
         all.iter().map(|(k, v)| Ok((u64_at(k, 1)?, job(v)?))).collect()
     }
 
-    /// Whether a job must go on: it was not ended, and is held (R86).
+    /// Whether a job is alive: nobody has ended it, and either its holder's session exists or its
+    /// hold time hasn't expired (R86).
     fn is_live(&self, job: &Job, now: Time) -> FsResult<bool> {
         Ok(!job.has_ended && (job.until > now || self.session_exists(job.holder)?))
     }
@@ -119,7 +120,7 @@ impl Reader<'_> {
         self.job(number)?.map(|job| job.volume).ok_or(FsError::NoJob(number))
     }
 
-    /// Sums over all jobs.
+    /// Counts the jobs, and sums up their hints for automatic sizing.
     pub(crate) fn job_totals(&self) -> FsResult<JobTotals> {
         let (mut sum, mut hinted) = (JobTotals::default(), BTreeMap::<_, u64>::new());
         let (jobs, mut revoked) = (self.all_jobs()?, BTreeSet::new());
@@ -139,14 +140,15 @@ impl Reader<'_> {
             }
         }
         for (owner, bytes) in hinted {
-            // A user's hints add no more nodes than the user's quota can fill (R123).
+            // Cap a user's capacity hints at the user's quota, so that hints can't start nodes that
+            // the user couldn't fill (R123).
             let limits = self.account(VolumeId::of_jobs(owner))?.unwrap_or_default().limits;
             sum.capacity_bytes = sum.capacity_bytes.saturating_add(bytes.min(limits.bytes));
         }
         Ok(sum)
     }
 
-    /// Whether `JobStep` has something to do.
+    /// Whether any job has ended or expired, so that its directory still has to be removed.
     pub fn has_job_steps(&self, now: Time) -> FsResult<bool> {
         for (_, job) in self.all_jobs()? {
             if !self.is_live(&job, now)? {
@@ -156,7 +158,8 @@ impl Reader<'_> {
         Ok(false)
     }
 
-    /// Whether an inode is `.ebb`, or below it. An unlinked inode keeps its previous answer.
+    /// Whether an inode is `.ebb` or below it. For an unlinked inode, returns the flag that it had
+    /// while it was named.
     pub(crate) fn belongs_to_job(&self, n: &Inode) -> FsResult<bool> {
         if n.nlink == 0 || n.id == InodeId::ROOT {
             return Ok(n.is_in_job());
@@ -180,7 +183,7 @@ impl Reader<'_> {
     }
 }
 
-/// Begins, holds and ends jobs.
+/// Implements the commands that begin, keep alive, end and remove jobs.
 pub(crate) struct Jobs<'a, 'k> {
     pub(crate) ctx: &'a mut Ctx<'k>,
 }
@@ -304,7 +307,8 @@ impl Jobs<'_, '_> {
         Ok(())
     }
 
-    /// Ends jobs that are no longer held, and removes up to `names` names of jobs that have ended.
+    /// Ends the jobs that have expired, and removes up to `names` files and directories of ended
+    /// jobs.
     pub(crate) fn clean_up_jobs(&mut self, names: u32) -> FsResult<()> {
         let mut left = names.clamp(1, 10_000) as usize;
         for (number, job) in self.ctx.read().all_jobs()? {
@@ -328,8 +332,8 @@ impl Jobs<'_, '_> {
         Ok(())
     }
 
-    /// Removes up to `left` names below a directory. Returns whether the directory is empty.
-    /// Delegations below it are not recalled.
+    /// Removes up to `left` files and directories below `top`, and lowers `left` accordingly.
+    /// Returns whether `top` is empty now. Doesn't recall delegations in the subtree.
     fn remove_dir_contents(&mut self, top: InodeId, left: &mut usize) -> FsResult<bool> {
         let mut dirs = vec![top];
         while let Some(&dir) = dirs.last() {

@@ -1,4 +1,5 @@
-//! Volumes, quotas, bills and jobs: whose a file is, and what it may use and costs.
+//! Volumes, quotas, bills and jobs: which user a file belongs to, how much the user may store, and
+//! what that costs.
 //!
 //! A new file gets the volume of its directory (`volume`). Before the file is created or grows,
 //! `quota` checks the limits in that volume's account; saving the inode then updates the account's

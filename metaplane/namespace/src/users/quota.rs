@@ -19,24 +19,27 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// A volume with less free space than this is nearly full: each new name there needs a request to
-/// the leader.
+/// A volume with fewer free bytes or names than this is nearly full. Its directories aren't
+/// delegated, so that the leader checks each create against the quota.
 const NEARLY_FULL_HEADROOM: Limits = Limits { bytes: 256 << 20, names: 4_096 };
 
-/// A volume may have as many unlinked files as it may have names, and at least this many.
+/// Lower bound of a volume's limit on unlinked files that are still open. That limit is the
+/// volume's quota of names, or this number if it is higher.
 const UNLINKED_FILES_LIMIT_MIN: u64 = 16_384;
 
 /// When a volume exceeds its quota by this many bytes, its write grants are ended.
 pub const FAR_BYTES: u64 = 1 << 30;
 
-/// What the holders of delegations may still add without a request.
+/// Quota that is set aside for sessions with delegations, which may add these names and bytes
+/// without asking the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Reserved {
     pub(crate) names: u64,
     pub(crate) inline_bytes: u64,
 }
 
-/// What one session has reserved in each of some accounts.
+/// The quota that is set aside for one session with delegations: the amount `each` in every one of
+/// `accounts`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Reservation {
     pub(crate) accounts: BTreeSet<VolumeId>,
@@ -48,7 +51,8 @@ impl Usage {
         [self.names, self.bytes, self.unlinked_bytes, self.unlinked_files, self.inline_bytes]
     }
 
-    /// What has to be added to `before` to get this.
+    /// Returns the difference between this usage and `before`, field by field, in the order of
+    /// [`Self::parts`].
     pub(crate) fn since(self, before: Self) -> [i64; 5] {
         std::array::from_fn(|i| self.parts()[i].wrapping_sub(before.parts()[i]) as i64)
     }
@@ -60,7 +64,8 @@ impl Usage {
     }
 }
 
-/// The record of a volume.
+/// The quota account of a volume: its limits, its usage, what is reserved for delegations, and its
+/// usage meter for the bill.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Account {
     pub(crate) limits: Limits,
@@ -69,19 +74,22 @@ pub(crate) struct Account {
     pub(crate) meter: crate::users::bill::UsageMeter,
 }
 
-/// The account that has a volume's quota. All jobs of a user share one.
+/// Returns the id of the account whose limits apply to a volume. That is the volume's own, except
+/// that all jobs of a user share one account.
 pub fn quota_account(volume: VolumeId) -> VolumeId {
     volume.job_owner().map_or(volume, VolumeId::of_jobs)
 }
 
-/// The accounts in which an inode of this volume counts, if they exist.
+/// Returns the ids of the quota accounts that an inode of this volume is charged to: the volume's
+/// own, and for a job also that of all its owner's jobs.
 pub(crate) fn accounts_of(volume: VolumeId) -> impl Iterator<Item = VolumeId> {
     let of_jobs = volume.job_owner().map(VolumeId::of_jobs);
     (volume != VolumeId::NONE).then_some(volume).into_iter().chain(of_jobs)
 }
 
 impl Inode {
-    /// Number of its objects: each name of a file is a whole copy in the bucket.
+    /// Returns how often the file's size counts toward the quota: once per name, because each hard
+    /// link is a full copy in the bucket.
     pub(crate) fn copies(&self) -> u64 {
         u64::from(self.nlink.max(1))
     }
@@ -112,10 +120,11 @@ impl Reader<'_> {
         accounts_of(volume).filter_map(|id| self.account(id).transpose())
     }
 
-    /// Checks that a volume has space for more names and bytes. `own` is the size of the growing
-    /// file, if that is unlinked. If only other unlinked files are in the way, the answer is
-    /// `Again`: a removed file has often been closed already, and its client reports that a moment
-    /// later.
+    /// Checks that a volume's quota has room for more `names` and `bytes`. `own` is the size of the
+    /// growing file if that file is unlinked, otherwise 0.
+    ///
+    /// Returns `Again` if only other unlinked files are in the way: such a file has often been
+    /// closed already, and its client reports that a moment later.
     fn check_space(&self, volume: VolumeId, names: u64, bytes: u64, own: u64) -> FsResult<()> {
         let fits = |used: u64, more: u64, most: u64| more == 0 || used.saturating_add(more) <= most;
         let mut answer = Ok(());
@@ -139,17 +148,18 @@ impl Reader<'_> {
             || self.has_max_unlinked_files(volume) != Ok(false)
     }
 
-    /// Whether an account's limit is below this many bytes.
+    /// Whether `bytes` exceeds the byte limit of a quota account. False if the account doesn't
+    /// exist.
     pub fn is_over_quota(&self, account: VolumeId, bytes: u64) -> bool {
         self.account(account).is_ok_and(|a| a.is_some_and(|a| bytes > a.limits.bytes))
     }
 
-    /// Whether a volume has a limit of bytes.
+    /// Whether a quota limits the bytes in a volume.
     pub(crate) fn has_byte_quota(&self, volume: VolumeId) -> bool {
         self.accounts(volume).any(|account| account.is_ok_and(|a| a.limits.bytes != u64::MAX))
     }
 
-    /// Refuses more names and bytes in a directory than its volume has room for.
+    /// Checks that the quota of a directory's volume has room for more `names` and `bytes`.
     pub(crate) fn check_quota(&self, dir: &Inode, names: u64, bytes: u64) -> FsResult<()> {
         self.check_space(dir.volume, names, bytes, 0)?;
         self.check_unreserved(dir.volume, names)?;
@@ -159,39 +169,44 @@ impl Reader<'_> {
         }
     }
 
-    /// Whether a volume has reached its limit of unlinked files. Even an empty file has records.
+    /// Whether a volume has reached its limit of unlinked files that are still open. They are
+    /// limited because even an empty file occupies records.
     fn has_max_unlinked_files(&self, volume: VolumeId) -> FsResult<bool> {
         let is_full =
             |a: Account| a.used.unlinked_files >= a.limits.names.max(UNLINKED_FILES_LIMIT_MIN);
         Ok(self.account(quota_account(volume))?.is_some_and(is_full))
     }
 
-    /// Returns `Again` if only reserved names prevent more names. Their sessions may return them
-    /// unused.
+    /// Returns `Again` if `names` more names would fit a volume's quota only without the names
+    /// reserved for delegations. The leader then recalls the delegations, which frees the unused
+    /// ones.
     pub(crate) fn check_unreserved(&self, volume: VolumeId, names: u64) -> FsResult<()> {
         let id = quota_account(volume);
         let Some(Account { limits, used, reserved, .. }) = self.account(id)? else { return Ok(()) };
         let names_left = limits.names.saturating_sub(used.names);
         let is_in_the_way =
             (1..=names_left).contains(&names) && names + reserved.names > names_left;
-        // A repair may have removed a session without its reservation.
+        // Wait only if there is a delegation to recall: a repair may have removed a session and
+        // left its reservation behind.
         match is_in_the_way && !self.delegates(id)?.is_empty() {
             true => Err(crate::again(&format!("{}{}", crate::why::RESERVED, id.0))),
             false => Ok(()),
         }
     }
 
-    /// How many more names sessions may reserve in an account. Some names are kept free for
-    /// requests, so that requests rarely wait for a recall. `None`: there is no limit.
+    /// Returns how many more names may be reserved for delegations in a quota account. Some names
+    /// are never reserved, so that ordinary creates rarely wait for a recall. `None`: names are
+    /// unlimited.
     pub(crate) fn reservable_names(&self, account: VolumeId) -> FsResult<Option<u64>> {
         let limited = self.account(account)?.filter(|a| a.limits.names != u64::MAX);
         let taken = |a: &Account| a.used.names + a.reserved.names + NEARLY_FULL_HEADROOM.names;
         Ok(limited.map(|a| a.limits.names.saturating_sub(taken(&a))))
     }
 
-    /// Checks the quota for a write to a file up to `end`.
+    /// Checks that the quota allows writing a file up to the offset `end`.
     pub(crate) fn check_quota_for_write(&self, n: &Inode, end: u64) -> FsResult<()> {
-        // An opened empty file may be written without another check: some bytes must be left.
+        // Require at least one free byte for an empty file, because its grant lets the client write
+        // without another quota check.
         let more = end.saturating_sub(n.size).max(u64::from(n.size == 0));
         self.check_space(
             n.volume,
@@ -212,17 +227,17 @@ impl Reader<'_> {
         self.check_space(dir.volume, 0, n.size.saturating_sub(counted), counted)
     }
 
-    /// Whether `bytes` more would put a volume over its quota by more than [`FAR_BYTES`]. Honest
-    /// clients stop earlier: they return their delegations when the volume is nearly full, and
-    /// commit their writes each second.
+    /// Whether `bytes` more would put a volume over its quota by more than [`FAR_BYTES`].
+    /// Well-behaved clients never get that far: they return their delegations when the volume is
+    /// nearly full, and report their writes each second.
     pub fn is_far_over(&self, volume: VolumeId, bytes: u64) -> bool {
         self.accounts(volume).flatten().any(|Account { limits, used, .. }| {
             used.bytes.saturating_add(bytes) > limits.bytes.saturating_add(FAR_BYTES)
         })
     }
 
-    /// A grant for a file. Under a quota it allows no more than was checked, although the file may
-    /// have been longer before.
+    /// Builds a grant for a file. Under a byte quota, a write grant reaches only to the end of the
+    /// stripe with `end` or the file's size, even if the file's allocation limit is higher.
     pub(crate) fn grant_up_to(
         &self,
         n: &Inode,
@@ -257,7 +272,8 @@ impl AccountEditor<'_> {
         self.kv.delete(&key(ACCOUNT_TABLE, &[&be(volume.0)]));
     }
 
-    /// Adds to the sums of one account, if it exists.
+    /// Adds the differences `by` (see [`Usage::since`]) to the usage of one quota account, if the
+    /// account exists.
     pub(crate) fn add(&mut self, volume: VolumeId, by: [i64; 5]) -> FsResult<()> {
         if let Some(mut account) = self.read().account(volume)? {
             account.advance_usage_meter(self.now);
@@ -268,7 +284,8 @@ impl AccountEditor<'_> {
         Ok(())
     }
 
-    /// Replaces a session's reservation.
+    /// Updates the quota accounts after the amount reserved for a session's delegations has changed
+    /// from `old` to `new`.
     pub(crate) fn reserve(&mut self, old: &Reservation, new: &Reservation) -> FsResult<()> {
         for id in old.accounts.union(&new.accounts) {
             let part = |r: &Reservation| r.accounts.contains(id).then_some(r.each);

@@ -22,12 +22,14 @@ use ebb_metaplane_protocol::user_table::{Limits, UserTable, VolumeUse, is_within
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The key of the volume at a path, or of those below it. `prefix` ends with a slash.
+/// Returns the store key under which the volume at a path is recorded. It is also the key prefix of
+/// all volumes below that path. `prefix` ends with a slash.
 fn path_key(prefix: &[u8]) -> Vec<u8> {
     key(VOLUME_PATH_TABLE, &[prefix])
 }
 
-/// The records of [`VOLUME_PATH_TABLE`] that follow from a user table.
+/// Builds the records of [`VOLUME_PATH_TABLE`] for a user table. They map each volume's path to its
+/// id.
 pub(crate) fn paths_of(user_table: &UserTable) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let place = |path: &str| path_key(format!("{path}/").as_bytes());
     user_table.volumes.iter().map(|v| (place(&v.path), be(v.id.0).to_vec())).collect()
@@ -45,7 +47,8 @@ impl Reader<'_> {
         self.counter(Counter::UserTable)
     }
 
-    /// Whether the volume pass is running.
+    /// Whether the background pass that corrects the inodes' volume ids is running. Until it ends,
+    /// stored volume ids may be wrong.
     pub fn is_stamping(&self) -> FsResult<bool> {
         Ok(self.counter(Counter::StampFrom)? != 0)
     }
@@ -54,7 +57,8 @@ impl Reader<'_> {
         Ok(self.counter(Counter::Volumes)? != 0)
     }
 
-    /// The volume that has the directory `name` in `dir`, by their path.
+    /// Finds the volume that contains the directory `dir`, or its subdirectory `name` if given.
+    /// Uses the path, not the stored volume ids.
     fn volume_by_path(&self, dir: InodeId, name: Option<&[u8]>) -> FsResult<VolumeId> {
         let mut prefix = Vec::new();
         for name in self.path_of(dir)?.iter().map(Vec::as_slice).chain(name) {
@@ -74,7 +78,8 @@ impl Reader<'_> {
         self.volume_by_path(n.parent, n.is_dir().then_some(&n.name))
     }
 
-    /// The stamp that follows from an inode's name and directory.
+    /// Returns the volume id that an inode should have, according to its parent directory and its
+    /// name.
     pub(crate) fn expected_volume_of(&self, n: &Inode) -> FsResult<VolumeId> {
         if n.nlink == 0 || n.id == InodeId::ROOT {
             return Ok(n.volume);
@@ -89,7 +94,8 @@ impl Reader<'_> {
         }
     }
 
-    /// The volume that an inode is in. Fails like any use of an inode that isn't here.
+    /// Returns the volume that an inode is in. Fails if the inode was deleted, is in another
+    /// metadata shard, or is moving to one.
     pub fn volume_of_inode(&self, inode: InodeId) -> FsResult<VolumeId> {
         self.volume_of(&*self.inode(inode)?)
     }
@@ -100,13 +106,14 @@ impl Reader<'_> {
         self.volume_of_inode(self.handle(session, handle)?.ok_or(FsError::Stale)?.inode)
     }
 
-    /// The file of a handle that has had no grant to write yet.
+    /// Returns the file that a handle has open, provided that the handle has never had a write
+    /// grant.
     pub fn read_by(&self, session: SessionId, handle: HandleId) -> FsResult<Option<InodeId>> {
         Ok(self.handle(session, handle)?.filter(|h| !h.write).map(|h| h.inode))
     }
 
-    /// Scans up to `limit` more handles, from `from` on. Returns the files that they may write,
-    /// each with its volume. `from` is `None` at the end.
+    /// Scans up to `limit` open handles from the cursor `from`, and returns the files that are open
+    /// for writing, each with its volume. Advances `from`, which is `None` at the end.
     pub fn written_files(
         &self,
         from: &mut Option<Vec<u8>>,
@@ -121,7 +128,8 @@ impl Reader<'_> {
         Ok(files)
     }
 
-    /// Whether this metadata shard has made an inode in this incarnation, and deleted it since.
+    /// Whether this metadata shard created an inode in the cluster's current incarnation, and has
+    /// deleted it since.
     pub fn has_deleted(&self, inode: InodeId) -> FsResult<bool> {
         let incarnation = Incarnation(self.counter(Counter::Incarnation)? as u16);
         let number = inode.0 & ((1 << InodeId::COUNTER_BITS) - 1);
@@ -130,8 +138,8 @@ impl Reader<'_> {
             && self.inode(inode).err() == Some(FsError::Stale))
     }
 
-    /// Refuses to remove, move or replace the directory at this name if it is a volume's, or above
-    /// one. Also refuses to move anything to such a name.
+    /// Fails with EBUSY if this name is a volume's top directory, or an ancestor of one. Such a
+    /// name can't be removed, renamed or replaced.
     pub(crate) fn check_not_on_volume_path(&self, dir: &Inode, name: &[u8]) -> FsResult<()> {
         if !self.has_volumes()? || self.volume_of(dir)? != VolumeId::NONE {
             return Ok(());
@@ -148,7 +156,8 @@ impl Reader<'_> {
         if is_free || from == self.volume_of(dir)? { Ok(()) } else { Err(FsError::CrossDevice) }
     }
 
-    /// Refuses to move a name in this directory to or from another metadata shard.
+    /// Checks that a name may take part in a rename between metadata shards: it must be neither
+    /// inside a volume nor on the path to one.
     pub(crate) fn check_outside_volumes(&self, dir: &Inode, name: &[u8]) -> FsResult<()> {
         self.check_not_on_volume_path(dir, name)?;
         match self.volume_of(dir)? {
@@ -157,7 +166,7 @@ impl Reader<'_> {
         }
     }
 
-    /// The directory at a path, if it is known here.
+    /// Returns the directory at a path, if this metadata shard has its inode. Doesn't ask S3.
     fn known_directory(&self, path: &str) -> FsResult<Option<LoadedInode>> {
         let mut at = InodeId::ROOT;
         for name in path.split('/') {
@@ -228,8 +237,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Writes all records that follow from the user table, and begins the volume pass if stamps
-    /// have become wrong.
+    /// Rewrites the volume paths and quota accounts to match the user table. If inodes may now have
+    /// wrong volume ids, starts the background pass that corrects them.
     pub(crate) fn sync_with_user_table(&mut self) -> FsResult<()> {
         let user_table = self.read().user_table()?;
         self.kv.set_counter(Counter::UserTable, user_table.version);
@@ -284,12 +293,13 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Begins the volume pass, from the first inode.
+    /// Starts the background pass that corrects the volume ids of all inodes. A running pass starts
+    /// over.
     pub(crate) fn begin_volume_pass(&mut self) {
         self.kv.set_counter(Counter::StampFrom, 1);
     }
 
-    /// Corrects the stamps of up to `limit` more inodes.
+    /// Continues the background pass that corrects the inodes' volume ids, by up to `limit` inodes.
     pub(crate) fn update_volume_ids(&mut self, limit: u32) -> FsResult<()> {
         let from = self.read().counter(Counter::StampFrom)?;
         if from == 0 {
