@@ -166,13 +166,13 @@ impl Toy {
     /// there was one.
     fn place(&mut self) -> bool {
         let status = &self.status;
-        let is_taker = |n: &&NodeInfo| n.state == NodeState::Active && alive(status, n.id);
+        let is_taker = |n: &&NodeInfo| n.state == NodeState::Active && is_node_alive(status, n.id);
         let spread = spread(&status.map, &Vec::from_iter(status.map.nodes.iter().filter(is_taker)));
         let target = |(pg, entry): (PgId, &PgEntry)| {
             let to = Vec::from_iter(spread.get(&pg).copied());
             let may_move = entry.primary().is_none_or(|p| match cut_off(status, p.node) {
                 Some(lost) => !lost.waiting.contains(&pg) && !to.is_empty(),
-                None => alive(status, p.node),
+                None => is_node_alive(status, p.node),
             });
             (may_move && to != entry.members && !status.shutting_down).then_some((pg, to))
         };

@@ -50,7 +50,7 @@ async fn lock_cluster_dir(layout: &Layout) -> Result<Flock<File>, Error> {
     let mut file = open.map_err(Error::file("open", &path))?;
     let deadline = Instant::now() + CALL_TIMEOUT;
     loop {
-        let (same, errno) = match Flock::lock_cluster_dir(file, FlockArg::LockExclusiveNonblock) {
+        let (same, errno) = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => return Ok(lock),
             Err(refused) => refused,
         };
@@ -213,7 +213,7 @@ impl LoopPacer {
 /// Runs one iteration of the controller's loop: reads the cluster's status, plans, and carries out
 /// the actions. `first`: the controller has just started, so it resumes a cluster that was shutting
 /// down.
-async fn turn<L: Launch>(
+async fn run_iteration<L: Launch>(
     cluster: &mut LocalCluster<L>,
     exec: &mut Option<Exec>,
     meta: &MetaClient,

@@ -4,7 +4,7 @@
 use super::{Check, FindingSink, finding};
 use crate::Reader;
 use crate::bucket::key_state::{ExpectedObject, KeyState};
-use crate::flush::walks::Move;
+use crate::flush::walks::DirRename;
 use crate::state::client_records::Session;
 use crate::state::counters::Counter;
 use crate::state::tables::*;

@@ -2,7 +2,7 @@
 //! inconsistency still exists, because the state may have changed since. No repair removes the last
 //! name of an inode, or deletes bytes in S3.
 
-use super::inodes::Place;
+use super::inodes::TreePosition;
 use crate::state::client_records::Handle;
 use crate::state::counters::{Counter, ID_COUNTERS, RECORD_COUNTERS};
 use crate::state::dirtiness::Phase;

@@ -5,7 +5,7 @@
 //! delegations instead. Changes are dropped only if their job has ended, or if the client breaks a
 //! rule.
 
-use crate::clients::late::Late;
+use crate::clients::late::LateBatchState;
 use crate::limits::{KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
 use crate::state::client_records::DelegationState;
 use crate::state::counters::Counter;

@@ -255,11 +255,11 @@ impl Ctx<'_> {
             length: content.length,
             meta_version: n.meta_version,
         };
-        let is_copied_by_s3 = content.layout.backing.as_ref().filter(|_| content.is_copied_by_s3);
+        let copied = content.layout.backing.as_ref().filter(|_| content.is_copied_by_s3);
         let intent = PlannedUpload {
             what: &store,
             length: content.length,
-            copied_etag: is_copied_by_s3.map(|b| b.etag.as_str()),
+            copied_etag: copied.map(|b| b.etag.as_str()),
             base: if content.is_uploaded_by_nodes { base_at(&n, &target) } else { None },
         };
         let form = state.safe_upload_form(&intent).filter(|_| state.attempt.is_none());

@@ -12,8 +12,8 @@
 //! 3. *Finish*, in the old shard: deletes what moved, and notes where it went. If the transaction
 //!    was not committed, unlocks it.
 //!
-//! If the old shard gets no result, it asks for it ([`Ctx::decide_transaction`]). A transaction that isn't
-//! committed by then never will be.
+//! If the old shard gets no result, it asks for it ([`Ctx::decide_transaction`]). A rename that
+//! isn't committed by then never will be.
 //!
 //! Objects stay where they are until they are stored under the new name. The old shard keeps the
 //! key (R63), and deletes the object after a message ([`OutboxMessage`]). Messages are sent until

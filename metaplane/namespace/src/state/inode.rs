@@ -3,7 +3,7 @@
 //! Saving an inode also updates the dirty queue and the counters, so callers can't forget them. An
 //! inode is in the queue if it has a key and S3 doesn't have it yet (I2), or while a flush of it
 //! runs. It is in its groups' tables while nodes may have bytes that S3 doesn't have
-//! ([`crate::nodes::dirty_end_offset`]).
+//! ([`crate::nodes::held`]).
 
 use crate::Reader;
 use crate::state::counters::Counter;

@@ -33,7 +33,7 @@
 //! | `Z` | notice | the notice |
 //! | `V` | move | [`crate::flush::walks::DirRename`] |
 //! | `n` | node | boot id |
-//! | `G` | group (u16), inode | sequence since when it is there: see [`crate::nodes::dirty_end_offset`] |
+//! | `G` | group (u16), inode | sequence since when it is there: see [`crate::nodes::held`] |
 //! | `j` | job | [`crate::users::job::Job`] |
 //! | `r` | – | the user table: users and volumes |
 //! | `v` | path, with a slash at its end | its volume: see [`crate::users::volume`] |

@@ -54,7 +54,7 @@ impl Job {
 }
 
 /// Returns the error for an attempt to create, remove or change the reserved directory `.ebb`.
-pub(crate) fn tmpfile_of_handle() -> FsError {
+pub(crate) fn reserved_dir_error() -> FsError {
     FsError::NotPermitted(".ebb is reserved: `ebb job begin` makes a directory there".into())
 }
 
