@@ -166,13 +166,13 @@ impl Toy {
     /// there was one.
     fn place(&mut self) -> bool {
         let status = &self.status;
-        let is_taker = |n: &&NodeInfo| n.state == NodeState::Active && alive(status, n.id);
+        let is_taker = |n: &&NodeInfo| n.state == NodeState::Active && is_node_alive(status, n.id);
         let spread = spread(&status.map, &Vec::from_iter(status.map.nodes.iter().filter(is_taker)));
         let target = |(pg, entry): (PgId, &PgEntry)| {
             let to = Vec::from_iter(spread.get(&pg).copied());
             let may_move = entry.primary().is_none_or(|p| match cut_off(status, p.node) {
                 Some(lost) => !lost.waiting.contains(&pg) && !to.is_empty(),
-                None => alive(status, p.node),
+                None => is_node_alive(status, p.node),
             });
             (may_move && to != entry.members && !status.shutting_down).then_some((pg, to))
         };
@@ -408,7 +408,7 @@ fn an_operators_node_too_many_waits_as_a_spare_and_drains_no_other() {
     assert_eq!(plan_elsewhere(&toy.status), []);
     toy.status.cut_off = vec![CutOff { node: spare, since_ms: 1, waiting: vec![] }];
     assert_eq!(plan_elsewhere(&toy.status), []);
-    toy.status.cut_off[0].since_ms = JOINING_MS_MAX;
+    toy.status.cut_off[0].since_ms = SPARE_SILENCE_MS_MAX;
     assert_eq!(plan_elsewhere(&toy.status), [AdminCall::Forget { node: spare }]);
 }
 

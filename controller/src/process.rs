@@ -17,27 +17,28 @@ use std::time::Duration;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// A process that ran for this long counts as stable: its next restart has the shortest backoff.
-const STABLE_AFTER: Duration = Duration::from_secs(5);
+const STABLE_AFTER_UPTIME: Duration = Duration::from_secs(5);
 
-/// The command of a process.
+/// The command line and environment with which a server process is started.
 #[derive(Clone, Debug)]
 pub struct CommandSpec {
-    /// The program.
+    /// The path of the executable.
     pub program: PathBuf,
-    /// Its arguments.
+    /// The command-line arguments.
     pub args: Vec<OsString>,
     /// Environment variables in addition to the inherited ones.
     pub env: Vec<(String, String)>,
 }
 
-/// A process under supervision.
+/// A server process that the controller supervises: it is restarted, with a backoff, whenever it
+/// dies.
 #[derive(Debug)]
 pub struct Process {
     name: String,
     pid: Option<Pid>,
     started: Option<Instant>,
     backoff: Duration,
-    not_before: Option<Instant>,
+    next_start_at: Option<Instant>,
     restarts: u64,
 }
 
@@ -89,7 +90,7 @@ impl Process {
             pid,
             started: pid.map(|_| Instant::now()),
             backoff: BACKOFF_MIN,
-            not_before: None,
+            next_start_at: None,
             restarts: 0,
         }
     }
@@ -106,11 +107,12 @@ impl Process {
     pub fn restarts(&self) -> u64 {
         self.restarts
     }
-    /// The file that the server writes when it serves.
+    /// Returns the path of the file that the server writes once it is ready for requests.
     pub fn ready_file(&self, layout: &Layout) -> PathBuf {
         layout.run(&format!("{}.ready", self.name))
     }
-    /// The content of the ready file, as JSON.
+    /// Returns the JSON that the server wrote when it became ready. `None`: the server isn't
+    /// running, or not ready yet.
     pub fn ready(&self, layout: &Layout) -> Option<serde_json::Value> {
         self.pid?;
         serde_json::from_str(&std::fs::read_to_string(self.ready_file(layout)).ok()?).ok()
@@ -144,10 +146,10 @@ impl Process {
             Err(_) => start_ticks(pid).is_none(),
         };
         if dead {
-            let died_early = self.started.is_some_and(|s| s.elapsed() < STABLE_AFTER);
+            let died_early = self.started.is_some_and(|s| s.elapsed() < STABLE_AFTER_UPTIME);
             let pause = if died_early { self.backoff } else { BACKOFF_MIN };
             self.backoff = (pause * 2).min(BACKOFF_MAX);
-            self.not_before = Some(Instant::now() + pause);
+            self.next_start_at = Some(Instant::now() + pause);
             self.pid = None;
         }
         !dead
@@ -156,7 +158,7 @@ impl Process {
     /// Starts the process, unless it is running or in its backoff. Returns whether it was started
     /// now.
     pub fn ensure(&mut self, layout: &Layout, spec: &CommandSpec) -> Result<bool, Error> {
-        if self.check() || self.not_before.is_some_and(|t| Instant::now() < t) {
+        if self.check() || self.next_start_at.is_some_and(|t| Instant::now() < t) {
             return Ok(false);
         }
         let ready = self.ready_file(layout);

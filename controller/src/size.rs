@@ -31,34 +31,35 @@ const SATURATED_UTILIZATION: f64 = 0.93;
 /// time. This detects saturated nodes whose throughput is overestimated. Between 0.2 and 1.5 the
 /// costs differ by a sixth at most.
 const SATURATED_WAIT_RATIO: f64 = 0.5;
-/// If the nodes are saturated, their number is multiplied by this: the controller can't see how
-/// much more their clients want. It is `4 * SCALE_UP_UTILIZATION`, so that a load that quadruples
-/// needs only one round of starts. With a factor of 2 such a step took 96 s instead of 58 s, with
-/// nodes that start in 60 s.
+/// If the nodes are saturated, their number is multiplied by this factor, because the controller
+/// can't see how much more the clients want. It is `4 * SCALE_UP_UTILIZATION`, so that a fourfold
+/// load needs only one round of starts. In simulations with nodes that start in 60 s, a factor of 2
+/// took 96 s instead of 58 s to catch up.
 const SATURATED_GROWTH_FACTOR: f64 = 3.2;
 /// [`Sample::wait`] is ignored until new nodes have served for this long. It is a mean over 3 s,
 /// and arrives a second late, so before that it describes the time without the new nodes. Without
 /// this delay the number of nodes was multiplied repeatedly: 1, 4, 13 and 42 nodes for a load of
 /// 2.8.
-const SETTLE_MS: u64 = 5_000;
+const QUEUE_TIME_SETTLE_MS: u64 = 5_000;
 /// How long to wait for a starting node, in multiples of the usual start time. The slowest start
-/// takes 1.2 times as long as usual. With 1, the number of nodes is multiplied again before the
-/// last ones arrive.
-const ARRIVAL_STARTS: u64 = 3;
+/// takes 1.2 times as long as usual. With a value of 1, saturation would add more nodes before the
+/// slowest have arrived.
+const ARRIVAL_TIMEOUT_IN_START_TIMES: u64 = 3;
 
-/// The scale-down window, in multiples of a node's start time: keeping an idle node should cost
-/// about as much as starting it again. With a fixed window of 300 s, sort-video-sort costs 8.2
-/// instead of 2.8 times as much as with the oracle.
-const WINDOW_STARTS: u64 = 10;
-/// The shortest scale-down window. With 60 s, sort-video-sort costs 4.6 times as much as with the
-/// oracle.
-const WINDOW_MIN_MS: u64 = 20_000;
-/// The longest scale-down window. Simulated with nodes that start in 60 s and with wrong hints: at
-/// 100 s there are too few nodes for 8 % instead of 4 % of the time, and 600 s cost a fifth more.
-const WINDOW_MAX_MS: u64 = 300_000;
-/// The scale-down window of the last node. It is long, because the whole cache is lost with that
-/// node. With 20 s, many small jobs on nodes that start in 60 s have too few nodes for 17 % instead
-/// of 3 % of the time.
+/// For how long fewer nodes must have been enough before the cluster scales down, in multiples of a
+/// node's start time. Keeping an idle node should cost about as much as starting it again. With a
+/// fixed 300 s, a simulated sequence of three jobs cost 8.2 instead of 2.8 times the optimum.
+const SCALE_DOWN_WINDOW_IN_START_TIMES: u64 = 10;
+/// Minimum time for which fewer nodes must have been enough before the cluster scales down. With 60
+/// s, a simulated sequence of three jobs cost 4.6 times the optimum.
+const SCALE_DOWN_WINDOW_MIN_MS: u64 = 20_000;
+/// Maximum time for which fewer nodes must have been enough before the cluster scales down. In
+/// simulations with 60 s starts and wrong job hints, 100 s left too few nodes for 8 % instead of 4
+/// % of the time, and 600 s cost a fifth more.
+const SCALE_DOWN_WINDOW_MAX_MS: u64 = 300_000;
+/// For how long the last data node must have been unneeded before it is stopped. The time is long,
+/// because the whole cache is lost with that node. With 20 s, many small jobs on nodes that start
+/// in 60 s had too few nodes for 17 % instead of 3 % of the simulated time.
 const LAST_NODE_WINDOW_MS: u64 = 300_000;
 /// Prevents flapping between one node and two. If the second node was removed, and was needed again
 /// within this time, it stays until it has been unneeded for this long. Otherwise a light load in
@@ -68,41 +69,45 @@ const LAST_NODE_WINDOW_MS: u64 = 300_000;
 /// would cost 2.6 instead of 2.2 times as much as with the oracle.
 const BURST_WINDOW_MS: u64 = 300_000;
 
-/// A job's hints count for this many start times after the job began. By then the nodes have
-/// arrived, and the job's real load shows.
-const HINT_STARTS: f64 = 1.5;
-/// Hints count only if a node's start takes longer than this. With starts of 2 s they gain nothing,
-/// and wrong hints are expensive.
-const HINT_START_MS: u64 = 10_000;
+/// For how long after a job began its announced throughput and capacity count, in multiples of a
+/// node's start time. By then the new nodes have arrived, and the job's real load shows.
+const HINT_LIFETIME_IN_START_TIMES: f64 = 1.5;
+/// The throughput and capacity that jobs announce are used only if a node takes longer than this to
+/// start. With starts of 2 s these hints gain nothing, and wrong hints are expensive.
+const START_MS_MIN_FOR_HINTS: u64 = 10_000;
 
-/// Add a node for the cache if the extra hits (*ghost hits*) would be above this share of a node's
-/// throughput. With this and [`LOST_HITS_MAX`], 88 % instead of 61 % of repeated reads of a growing
-/// working set are hits, for 2.2 times the nodes.
-const GHOST_HITS_MIN: f64 = 0.10;
-/// The ghost hits must stay above their threshold for this long, so that a short job doesn't start
-/// nodes for its files. Between 10 s and 300 s the results hardly differ.
-const GHOST_WINDOW_MS: u64 = 60_000;
-/// A node is added for the cache only if the cache is fuller than this. An emptier cache is still
-/// warming up. Without this limit, a growing working set gets 17 times as many nodes.
-const CACHE_FULL: f64 = 0.90;
+/// A node is added for the cache if the reads that it would turn from misses into hits (*ghost
+/// hits*) exceed this share of a node's throughput. In simulations of a growing working set, this
+/// and [`LOST_HIT_SHARE_MAX`] raised the hits among repeated reads from 61 % to 88 %, for 2.2 times
+/// the nodes.
+const EXTRA_HIT_SHARE_MIN: f64 = 0.10;
+/// A node is added for the cache only after it would have gained enough hits for this long, so that
+/// a short job doesn't start nodes for its files. Between 10 s and 300 s the simulated results
+/// hardly differ.
+const EXTRA_HIT_WINDOW_MS: u64 = 60_000;
+/// A node is added for the cache only if more than this share of the nodes' space is used. An
+/// emptier cache is still warming up. Without this limit, a simulated growing working set got 17
+/// times as many nodes.
+const CACHE_FULL_SHARE: f64 = 0.90;
 /// Scaling down may lose at most this many cache hits, as a share of a node's throughput. It is
-/// half of [`GHOST_HITS_MIN`], so that a node that was added for the cache isn't removed at once.
-const LOST_HITS_MAX: f64 = 0.05;
+/// half of [`EXTRA_HIT_SHARE_MIN`], so that a node that was added for the cache isn't removed at
+/// once.
+const LOST_HIT_SHARE_MAX: f64 = 0.05;
 /// Scale down only if S3 can take the dirty data of the leaving nodes within this many seconds.
 /// Until then these nodes cost as much as before, and their groups are moving.
-const FLUSH_MAX_S: f64 = 60.0;
+const SCALE_DOWN_FLUSH_MAX_S: f64 = 60.0;
 
 /// After this long without a sample the load counts as unknown: the gap could hide a peak.
-const GAP_MS: u64 = 5_000;
+const SAMPLE_GAP_MAX_MS: u64 = 5_000;
 /// Lower bound of a node's start time. Samples come once a second, and can't show shorter times.
-const START_MIN_MS: u64 = 1_000;
+const NODE_START_MIN_MS: u64 = 1_000;
 /// Upper bound of a node's start time. It bounds the length of the [`History`].
-const START_MAX_MS: u64 = 600_000;
-/// A [`History`] keeps samples for this long: `ARRIVAL_STARTS` times the longest start time, which
-/// is longer than any scale-down window.
-const HISTORY_MS: u64 = 1_800_000;
-/// A [`History`] drops expired samples when it has this many of them.
-const EXPIRED_MAX: usize = 100;
+const NODE_START_MAX_MS: u64 = 600_000;
+/// Maximum age of the load samples in a [`History`]. It is [`ARRIVAL_TIMEOUT_IN_START_TIMES`] times
+/// the longest start time of a node, and so longer than any scale-down window.
+const SAMPLE_AGE_MAX_MS: u64 = 1_800_000;
+/// Number of expired load samples at which a [`History`] drops them, all at once.
+const EXPIRED_SAMPLES_MAX: usize = 100;
 
 /// The load to report when no node serves and a client needs one (`wake_wanted`). Any load above
 /// zero starts one node.
@@ -120,29 +125,30 @@ pub struct Sample {
     /// time; 0 without requests. Waiting for S3, or for a moving group, doesn't count, because more
     /// nodes wouldn't shorten it.
     pub wait: f64,
-    /// Data that can't be evicted: dirty data, pinned data, and the ephemeral data of jobs. At
+    /// Bytes that can't be evicted: dirty data, pinned data, and the ephemeral data of jobs. At
     /// least `pressure_permille` of the capacity.
     pub unevictable_bytes: u64,
-    /// Data that S3 doesn't have yet.
+    /// Bytes of dirty data, which S3 doesn't have yet.
     pub dirty_bytes: u64,
-    /// Data in the cache.
+    /// Bytes of clean data in the nodes' caches.
     pub clean_bytes: u64,
-    /// Reads answered from the cache.
+    /// Throughput of the reads that were answered from the cache.
     pub hit_bytes_per_s: u64,
-    /// Reads from S3 that the cache would have answered with one more node.
+    /// Throughput of the reads that went to S3, but would have been cache hits with one more node.
     pub ghost_bytes_per_s: u64,
     /// The rate at which S3 takes dirty data; while nothing is flushed, that of the last flush. 0:
     /// S3 is unreachable.
     pub s3_bytes_per_s: u64,
     /// The desired number of nodes at that time.
     pub desired: u32,
-    /// Nodes that serve.
+    /// Number of active data nodes.
     pub active: u32,
-    /// Nodes that drain.
+    /// Number of data nodes that are draining or leaving.
     pub leaving: u32,
 }
 
-/// A running job. Hints that it didn't give are 0.
+/// A running job, with the load that it has announced (its *hints*) and its real load. A hint that
+/// it didn't give is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Job {
     /// Time since the job began.
@@ -160,20 +166,20 @@ pub struct Job {
 /// The capacity of a node, and the operator's limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Policy {
-    /// Space of one node. 0: unknown.
+    /// Bytes of data that one node can hold. 0: unknown.
     pub node_bytes: u64,
     /// Throughput of one node. 0: unknown.
     pub node_bytes_per_s: u64,
     /// Time from requesting a node until it serves, as last measured.
     pub start_ms: u64,
-    /// Copies of dirty data. The cluster has at least this many nodes, or none at all. 0 counts as
-    /// 1.
+    /// Number of copies of dirty data. The cluster has at least this many nodes, or none at all. 0
+    /// counts as 1.
     pub copies: u32,
     /// The minimum number of nodes. A lower `max` overrides it.
     pub min: u32,
     /// The maximum number of nodes. If dirty data needs more, writers wait for S3.
     pub max: u32,
-    /// Where `max` comes from.
+    /// The setting or resource that determines `max`.
     pub limit: Limit,
 }
 
@@ -254,10 +260,10 @@ pub fn recommend(samples: &[Sample], jobs: &[Job], policy: &Policy, now_ms: u64)
                 nodes: data,
                 reason: Reason::Data { bytes: s.dirty_bytes, nodes: data },
             });
-    let start_ms = policy.start_ms.clamp(START_MIN_MS, START_MAX_MS);
+    let start_ms = policy.start_ms.clamp(NODE_START_MIN_MS, NODE_START_MAX_MS);
     let current = s.desired.min(policy.max);
-    let hinted = hinted(jobs, policy, start_ms);
-    let inputs = Inputs {
+    let hinted_nodes = hinted_nodes(jobs, policy, start_ms);
+    let inputs = SizingInputs {
         samples,
         latest: s,
         policy,
@@ -266,9 +272,9 @@ pub fn recommend(samples: &[Sample], jobs: &[Job], policy: &Policy, now_ms: u64)
         current,
         copies,
         lower_bound,
-        hinted,
+        hinted_nodes,
     };
-    let mut desired = inputs.scale_up().unwrap_or_else(|| inputs.same_or_fewer());
+    let mut desired = inputs.scale_up().unwrap_or_else(|| inputs.recommend_without_overload());
     if (1..copies).contains(&desired.nodes) {
         desired = Recommendation { nodes: copies, reason: Reason::Copies { copies } };
     }
@@ -279,12 +285,13 @@ pub fn recommend(samples: &[Sample], jobs: &[Job], policy: &Policy, now_ms: u64)
     desired
 }
 
-/// The throughput or space that new jobs have announced but don't use yet, in nodes.
-fn hinted(jobs: &[Job], policy: &Policy, start_ms: u64) -> f64 {
-    if start_ms <= HINT_START_MS {
+/// Returns the throughput or space that new jobs have announced but don't use yet, expressed as a
+/// number of nodes.
+fn hinted_nodes(jobs: &[Job], policy: &Policy, start_ms: u64) -> f64 {
+    if start_ms <= START_MS_MIN_FOR_HINTS {
         return 0.0;
     }
-    let age_max = HINT_STARTS * start_ms as f64;
+    let age_max = HINT_LIFETIME_IN_START_TIMES * start_ms as f64;
     let (mut speed, mut space) = (0.0, 0.0);
     for job in jobs.iter().filter(|j| j.age_ms as f64 <= age_max) {
         speed += job.hint_bytes_per_s.saturating_sub(job.bytes_per_s) as f64;
@@ -304,8 +311,8 @@ fn finite(value: f64) -> f64 {
     if value.is_finite() { value } else { 0.0 }
 }
 
-/// The inputs of one decision.
-struct Inputs<'a> {
+/// The inputs of one decision about the number of data nodes.
+struct SizingInputs<'a> {
     samples: &'a [Sample],
     /// The last sample.
     latest: &'a Sample,
@@ -314,16 +321,17 @@ struct Inputs<'a> {
     start_ms: u64,
     /// The currently desired number of nodes, but at most `Policy::max`.
     current: u32,
-    /// See [`Policy::copies`]; 1 or more.
+    /// Number of copies of dirty data, at least 1. See [`Policy::copies`].
     copies: u32,
     /// The lower bound of the recommendation: from the minimum, jobs and dirty data.
     lower_bound: Recommendation,
-    /// See [`hinted`].
-    hinted: f64,
+    /// The number of nodes for the load that new jobs have announced but not reached yet. See
+    /// [`hinted_nodes`].
+    hinted_nodes: f64,
 }
 
-impl Inputs<'_> {
-    fn stay(&self, reason: Reason) -> Recommendation {
+impl SizingInputs<'_> {
+    fn keep_current_count(&self, reason: Reason) -> Recommendation {
         Recommendation { nodes: self.current, reason }
     }
 
@@ -338,10 +346,12 @@ impl Inputs<'_> {
 
     /// Whether nodes are starting: fewer nodes serve than are desired, and the wait for them hasn't
     /// timed out. Either the desired number rose, or a lost node is being replaced.
-    fn starting(&self) -> bool {
+    fn are_nodes_starting(&self) -> bool {
         let missing = |s: &&Sample| s.desired >= self.current && s.active < self.current;
         let since = self.samples.iter().rev().take_while(missing).last();
-        since.is_some_and(|s| self.now_ms.saturating_sub(s.at_ms) < ARRIVAL_STARTS * self.start_ms)
+        since.is_some_and(|s| {
+            self.now_ms.saturating_sub(s.at_ms) < ARRIVAL_TIMEOUT_IN_START_TIMES * self.start_ms
+        })
     }
 
     /// Whether the load comes in bursts (see [`BURST_WINDOW_MS`]): the second node was added again
@@ -368,12 +378,12 @@ impl Inputs<'_> {
     /// Recommends more nodes, if data or load needs them.
     fn scale_up(&self) -> Option<Recommendation> {
         let s = self.latest;
-        if self.now_ms.saturating_sub(s.at_ms) > GAP_MS {
+        if self.now_ms.saturating_sub(s.at_ms) > SAMPLE_GAP_MAX_MS {
             return (self.lower_bound.nodes > self.current).then_some(self.lower_bound);
         }
         let speed = finite(s.speed);
-        let nodes = ceil(speed / SCALE_UP_UTILIZATION + self.hinted);
-        let load = match self.hinted > 0.0 {
+        let nodes = ceil(speed / SCALE_UP_UTILIZATION + self.hinted_nodes);
+        let load = match self.hinted_nodes > 0.0 {
             true => Reason::Hints { nodes },
             false if s.active == 0 => Reason::Wake,
             false => Reason::Load { speed, nodes },
@@ -381,10 +391,10 @@ impl Inputs<'_> {
         let mut need = self.lower_bound.max_by_nodes(Recommendation { nodes, reason: load });
         // While nodes are starting, saturation is no reason to add more: the new nodes will take
         // their share of the load.
-        if s.active > 0 && !self.starting() {
+        if s.active > 0 && !self.are_nodes_starting() {
             let nodes = ceil(SATURATED_GROWTH_FACTOR * f64::from(s.active));
             let settled = || {
-                let last = self.last(SETTLE_MS);
+                let last = self.last(QUEUE_TIME_SETTLE_MS);
                 last.is_some_and(|last| last.iter().all(|s| s.active >= self.latest.active))
             };
             if speed > SATURATED_UTILIZATION * f64::from(s.active) {
@@ -399,29 +409,30 @@ impl Inputs<'_> {
     }
 
     /// Recommends one more node for the cache, the same number, or fewer nodes.
-    fn same_or_fewer(&self) -> Recommendation {
+    fn recommend_without_overload(&self) -> Recommendation {
         let (s, current) = (self.latest, self.current);
         let age_ms = self.now_ms.saturating_sub(s.at_ms);
-        if age_ms > GAP_MS {
-            return self.stay(Reason::Stale { age_ms });
+        if age_ms > SAMPLE_GAP_MAX_MS {
+            return self.keep_current_count(Reason::Stale { age_ms });
         }
         // Wait for the effect of starting or leaving nodes before changing the number again.
-        if self.starting() {
-            return self.stay(Reason::Starting { nodes: current - s.active });
+        if self.are_nodes_starting() {
+            return self.keep_current_count(Reason::Starting { nodes: current - s.active });
         }
         if s.leaving > 0 {
-            return self.stay(Reason::Leaving { nodes: s.leaving });
+            return self.keep_current_count(Reason::Leaving { nodes: s.leaving });
         }
         let (node_bytes, node_bytes_per_s) =
             (self.policy.node_bytes as f64, self.policy.node_bytes_per_s as f64);
         if node_bytes == 0.0 || node_bytes_per_s == 0.0 {
-            return self.stay(Reason::Unknown);
+            return self.keep_current_count(Reason::Unknown);
         }
         let held = s.clean_bytes as f64 + s.unevictable_bytes as f64;
-        let too_small = |s: &Sample| s.ghost_bytes_per_s as f64 > GHOST_HITS_MIN * node_bytes_per_s;
+        let too_small =
+            |s: &Sample| s.ghost_bytes_per_s as f64 > EXTRA_HIT_SHARE_MIN * node_bytes_per_s;
         if current > 0
-            && held > CACHE_FULL * f64::from(current) * node_bytes
-            && self.last(GHOST_WINDOW_MS).is_some_and(|last| last.iter().all(too_small))
+            && held > CACHE_FULL_SHARE * f64::from(current) * node_bytes
+            && self.last(EXTRA_HIT_WINDOW_MS).is_some_and(|last| last.iter().all(too_small))
         {
             let nodes = current.saturating_add(1);
             return Recommendation {
@@ -435,20 +446,23 @@ impl Inputs<'_> {
     /// Recommends fewer nodes, if they would have been enough during the whole scale-down window.
     fn scale_down(&self, node_bytes: f64, node_bytes_per_s: f64) -> Recommendation {
         let (s, current) = (self.latest, self.current);
-        // The last nodes (one per copy) leave together, after a longer window.
+        // The last nodes (as many as there are copies of dirty data) can only leave together, and
+        // must have been unneeded for longer.
         let are_last = current <= self.copies;
         let window_ms = match are_last {
             true => LAST_NODE_WINDOW_MS,
-            false => (WINDOW_STARTS * self.start_ms).clamp(WINDOW_MIN_MS, WINDOW_MAX_MS),
+            false => (SCALE_DOWN_WINDOW_IN_START_TIMES * self.start_ms)
+                .clamp(SCALE_DOWN_WINDOW_MIN_MS, SCALE_DOWN_WINDOW_MAX_MS),
         };
         let Some(past) = self.last(window_ms) else {
-            return self.stay(Reason::Watching { window_ms });
+            return self.keep_current_count(Reason::Watching { window_ms });
         };
-        // Use the peaks of the window: a reader that pauses for a moment still needs its cache.
+        // Use the peak values of the scale-down window: a reader that pauses for a moment still
+        // needs its cache.
         let (mut speed, mut wait, mut hits, mut ghost) = (0.0_f64, 0.0_f64, 0, 0);
         for s in past {
             if !s.speed.is_finite() || !s.wait.is_finite() {
-                return self.stay(Reason::Unknown);
+                return self.keep_current_count(Reason::Unknown);
             }
             speed = speed.max(s.speed);
             wait = wait.max(s.wait);
@@ -456,37 +470,37 @@ impl Inputs<'_> {
             ghost = ghost.max(s.ghost_bytes_per_s);
         }
         if wait > SATURATED_WAIT_RATIO {
-            return self.stay(Reason::Waited { window_ms });
+            return self.keep_current_count(Reason::Waited { window_ms });
         }
-        let enough = ceil(speed / SCALE_DOWN_UTILIZATION + self.hinted)
+        let enough = ceil(speed / SCALE_DOWN_UTILIZATION + self.hinted_nodes)
             .max(ceil(s.unevictable_bytes as f64 / node_bytes / SCALE_DOWN_UTILIZATION))
             .max(self.lower_bound.nodes)
             .max(if are_last { 0 } else { self.copies });
         if enough >= current || are_last && enough > 0 {
-            return self.stay(Reason::RightSize { nodes: current });
+            return self.keep_current_count(Reason::RightSize { nodes: current });
         }
         let enough = if self.is_bursty() { enough.max(self.copies + 1) } else { enough };
         if enough >= current {
-            return self.stay(Reason::Bursts { nodes: current });
+            return self.keep_current_count(Reason::Bursts { nodes: current });
         }
-        // The hits that `m` nodes would lose: those of data that no longer fits, and the ghost
-        // hits.
+        // Estimates the cache hits (bytes/s) that `m` nodes would miss: hits on data that would no
+        // longer fit, plus the reads that already miss for lack of one more node.
         let lost = |m: u32| {
             let space = f64::from(m) * node_bytes - s.unevictable_bytes as f64;
             hits as f64 * (1.0 - space / s.clean_bytes.max(1) as f64).max(0.0) + ghost as f64
         };
         let candidates = |from: u32| from..if are_last { 1 } else { current };
         let Some(enough) =
-            candidates(enough).find(|m| lost(*m) <= LOST_HITS_MAX * node_bytes_per_s)
+            candidates(enough).find(|m| lost(*m) <= LOST_HIT_SHARE_MAX * node_bytes_per_s)
         else {
             let reason = Reason::Hits { bytes_per_s: lost(current - 1) as u64, nodes: current - 1 };
-            return self.stay(reason);
+            return self.keep_current_count(reason);
         };
         let dirty = |m: u32| s.dirty_bytes as f64 * f64::from(current - m) / f64::from(current);
-        let Some(enough) =
-            candidates(enough).find(|m| dirty(*m) <= FLUSH_MAX_S * s.s3_bytes_per_s as f64)
+        let Some(enough) = candidates(enough)
+            .find(|m| dirty(*m) <= SCALE_DOWN_FLUSH_MAX_S * s.s3_bytes_per_s as f64)
         else {
-            return self.stay(Reason::Flush { dirty_bytes: s.dirty_bytes });
+            return self.keep_current_count(Reason::Flush { dirty_bytes: s.dirty_bytes });
         };
         Recommendation { nodes: enough, reason: Reason::Fits { window_ms, nodes: enough } }
     }
@@ -495,21 +509,21 @@ impl Inputs<'_> {
 /// The reason for a recommendation. `Display` formats it as a sentence.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Reason {
-    /// No sample yet.
+    /// No load sample has been taken yet.
     NoSamples,
-    /// The last sample is too old.
+    /// The last load sample is too old to decide on.
     Stale { age_ms: u64 },
     /// A measurement that scaling down needs is missing or invalid.
     Unknown,
-    /// [`Policy::min`].
+    /// The configured minimum ([`Policy::min`]) requires this many nodes.
     Minimum { nodes: u32 },
-    /// [`Policy::max`].
+    /// More nodes would be better, but the maximum ([`Policy::max`]) forbids them.
     Limit { wanted: u32, max: u32, limit: Limit },
-    /// A job has one node at least, or one for each copy.
+    /// A running job requires at least one node, or one for each copy of dirty data.
     Job,
     /// Each copy of dirty data is on a node of its own.
     Copies { copies: u32 },
-    /// Unevictable data needs the space.
+    /// Dirty or otherwise unevictable data needs the space of this many nodes.
     Data { bytes: u64, nodes: u32 },
     /// A client needs a node, and there is none.
     Wake,
@@ -521,25 +535,26 @@ pub enum Reason {
     Busy { active: u32, speed: f64, nodes: u32 },
     /// All nodes are saturated, judged by the queueing time of requests.
     Waits { active: u32, nodes: u32 },
-    /// The cache is too small.
+    /// The cache is too small: one more node would turn this many bytes/s of S3 reads into hits.
     Cache { bytes_per_s: u64 },
-    /// Nodes are starting.
+    /// The number stays unchanged until this many starting nodes have arrived.
     Starting { nodes: u32 },
-    /// Nodes drain.
+    /// The number stays unchanged until this many draining nodes have left.
     Leaving { nodes: u32 },
-    /// The history is shorter than the scale-down window.
+    /// No node leaves yet, because the load has been observed for less than the scale-down window.
     Watching { window_ms: u64 },
     /// Requests queued for too long during the scale-down window.
     Waited { window_ms: u64 },
-    /// The load comes in bursts that need this node.
+    /// No node leaves, because the load comes in bursts that need this many nodes.
     Bursts { nodes: u32 },
-    /// Fewer nodes would lose hits.
+    /// No node leaves, because the cache of only `nodes` nodes would miss this many bytes/s more.
     Hits { bytes_per_s: u64, nodes: u32 },
     /// S3 is too slow for the dirty data of leaving nodes, or unreachable.
     Flush { dirty_bytes: u64 },
     /// The load needs as many nodes as there are.
     RightSize { nodes: u32 },
-    /// Fewer nodes are enough.
+    /// The cluster scales down, because this many nodes would have been enough during the last
+    /// `window_ms`.
     Fits { window_ms: u64, nodes: u32 },
 }
 
@@ -618,7 +633,7 @@ impl fmt::Display for Reason {
     }
 }
 
-/// A number of nodes in a sentence.
+/// Formats a number of nodes for a message, as in "1 node" or "3 nodes".
 struct Nodes(u32);
 
 impl fmt::Display for Nodes {
@@ -627,7 +642,7 @@ impl fmt::Display for Nodes {
     }
 }
 
-/// A number of bytes in a sentence.
+/// Formats a number of bytes for a message, as in "1.5 GB".
 struct Bytes(u64);
 
 impl fmt::Display for Bytes {
@@ -640,7 +655,8 @@ impl fmt::Display for Bytes {
     }
 }
 
-/// The samples that [`recommend`] needs: one a second, up to `HISTORY_MS` old.
+/// The recent load samples that [`recommend`] decides on: one a second, up to `SAMPLE_AGE_MAX_MS`
+/// old.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     samples: Vec<Sample>,
@@ -654,7 +670,7 @@ impl History {
     /// and shrink after a scale-down window.
     pub fn push(&mut self, mut sample: Sample) {
         if let Some(last) = self.samples.last().copied() {
-            if sample.at_ms < last.at_ms || sample.at_ms - last.at_ms > GAP_MS {
+            if sample.at_ms < last.at_ms || sample.at_ms - last.at_ms > SAMPLE_GAP_MAX_MS {
                 self.samples.clear();
             } else if sample.at_ms / 1000 == last.at_ms / 1000 {
                 sample.speed = sample.speed.max(last.speed);
@@ -662,10 +678,10 @@ impl History {
                 self.samples.pop();
             }
         }
-        let old = |s: &Sample| s.at_ms.saturating_add(HISTORY_MS) < sample.at_ms;
+        let old = |s: &Sample| s.at_ms.saturating_add(SAMPLE_AGE_MAX_MS) < sample.at_ms;
         let old = self.samples.partition_point(old);
         // Drop expired samples in batches, because each `drain` moves all the others.
-        if old >= EXPIRED_MAX {
+        if old >= EXPIRED_SAMPLES_MAX {
             self.samples.drain(..old);
         }
         self.samples.push(sample);

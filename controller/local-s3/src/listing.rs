@@ -1,8 +1,9 @@
-//! Listings: one page of an ordered index, with the order and the groups of S3. No I/O.
+//! Computes one page of an S3 listing from an ordered index. No I/O.
 //!
 //! Keys are ordered by bytes. With a delimiter, keys with the same text up to the first delimiter
-//! after the prefix form one entry. The walk skips the rest of such a group, so the cost depends on
-//! the length of the page and not of the group.
+//! after the prefix form one entry: a common prefix, here called a *group*. The scan skips the
+//! other keys of a group, so its cost depends on the length of the page and not on that of the
+//! group.
 
 use std::{
     collections::BTreeMap,
@@ -13,37 +14,37 @@ use std::{
 #[derive(Debug, Clone, Default)]
 pub(super) struct Query<'a> {
     pub(super) prefix: &'a str,
-    /// Empty: no delimiter.
+    /// The delimiter that rolls keys up into common prefixes; empty for none.
     pub(super) delimiter: &'a str,
-    pub(super) after: After,
+    pub(super) after: ListingStart,
     pub(super) max: usize,
 }
 
-/// Where a page starts.
+/// The position after which a page of a listing starts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) enum After {
+pub(super) enum ListingStart {
     #[default]
     Start,
     Key(String),
-    /// After all keys that begin with this.
+    /// The page starts after all keys with this common prefix.
     Group(String),
 }
 
-impl After {
-    /// The continuation token, which clients cannot read.
+impl ListingStart {
+    /// Encodes the position as a continuation token, which is opaque to clients.
     pub(super) fn to_token(&self) -> Option<String> {
         match self {
-            After::Start => None,
-            After::Key(key) => Some(hex::encode(format!("k{key}"))),
-            After::Group(group) => Some(hex::encode(format!("g{group}"))),
+            ListingStart::Start => None,
+            ListingStart::Key(key) => Some(hex::encode(format!("k{key}"))),
+            ListingStart::Group(group) => Some(hex::encode(format!("g{group}"))),
         }
     }
 
     pub(super) fn from_token(token: &str) -> Option<Self> {
         let text = String::from_utf8(hex::decode(token).ok()?).ok()?;
         match text.as_bytes().first()? {
-            b'k' => Some(After::Key(text[1..].to_owned())),
-            b'g' => Some(After::Group(text[1..].to_owned())),
+            b'k' => Some(ListingStart::Key(text[1..].to_owned())),
+            b'g' => Some(ListingStart::Group(text[1..].to_owned())),
             _ => None,
         }
     }
@@ -54,18 +55,18 @@ pub(super) struct Page<T> {
     pub(super) entries: Vec<(String, T)>,
     pub(super) groups: Vec<String>,
     /// The start of the next page, if there is one.
-    pub(super) next: Option<After>,
+    pub(super) next: Option<ListingStart>,
 }
 
 /// The smallest byte string above all that begin with `prefix`. UTF-8 has no byte 0xFF, so the last
 /// byte can always be increased.
-fn past(prefix: &str) -> Option<Vec<u8>> {
+fn first_key_after_prefix(prefix: &str) -> Option<Vec<u8>> {
     let mut bytes = prefix.as_bytes().to_vec();
     *bytes.last_mut()? += 1;
     Some(bytes)
 }
 
-/// The group that a key belongs to.
+/// Returns the common prefix into which the query's delimiter rolls a key up, if any.
 fn group_of<'k>(key: &'k str, query: &Query<'_>) -> Option<&'k str> {
     if query.delimiter.is_empty() {
         return None;
@@ -75,25 +76,26 @@ fn group_of<'k>(key: &'k str, query: &Query<'_>) -> Option<&'k str> {
     key.get(..query.prefix.len() + at + query.delimiter.len())
 }
 
-/// The start after a `marker` of the old listing API; a group's marker is after the group.
-pub(super) fn after_marker(marker: &str, prefix: &str, delimiter: &str) -> After {
+/// Converts the `marker` of ListObjects (version 1) to a start position. If the marker is a common
+/// prefix, the page starts after all keys with that prefix.
+pub(super) fn after_marker(marker: &str, prefix: &str, delimiter: &str) -> ListingStart {
     let query = Query { prefix, delimiter, ..Query::default() };
     if marker.is_empty() {
-        After::Start
+        ListingStart::Start
     } else if marker.starts_with(prefix) && group_of(marker, &query) == Some(marker) {
-        After::Group(marker.to_owned())
+        ListingStart::Group(marker.to_owned())
     } else {
-        After::Key(marker.to_owned())
+        ListingStart::Key(marker.to_owned())
     }
 }
 
 pub(super) fn page<T: Clone>(index: &BTreeMap<Vec<u8>, T>, query: &Query<'_>) -> Page<T> {
     let mut found = Page { entries: Vec::new(), groups: Vec::new(), next: None };
-    let mut last = After::Start;
+    let mut last = ListingStart::Start;
     let mut from = match &query.after {
-        After::Start => Unbounded,
-        After::Key(key) => Excluded(key.clone().into_bytes()),
-        After::Group(group) => past(group).map_or(Unbounded, Included),
+        ListingStart::Start => Unbounded,
+        ListingStart::Key(key) => Excluded(key.clone().into_bytes()),
+        ListingStart::Group(group) => first_key_after_prefix(group).map_or(Unbounded, Included),
     };
     let first = Included(query.prefix.as_bytes().to_vec());
     let begins_before = match &from {
@@ -105,7 +107,8 @@ pub(super) fn page<T: Clone>(index: &BTreeMap<Vec<u8>, T>, query: &Query<'_>) ->
     }
     loop {
         let next = index.range((from, Unbounded)).next();
-        // All keys are UTF-8, so this never skips one.
+        // Keys are stored from strings, so the UTF-8 conversion never fails: `None` means the end
+        // of the index.
         let Some((key, value)) = next.and_then(|(k, v)| Some((std::str::from_utf8(k).ok()?, v)))
         else {
             return found;
@@ -114,19 +117,20 @@ pub(super) fn page<T: Clone>(index: &BTreeMap<Vec<u8>, T>, query: &Query<'_>) ->
             return found;
         }
         if found.entries.len() + found.groups.len() >= query.max {
-            // There are more keys. A request for zero entries isn't told so.
+            // The page is full, and more keys follow. A request for zero entries still isn't
+            // reported as truncated.
             found.next = (query.max > 0).then_some(last);
             return found;
         }
         match group_of(key, query) {
             Some(group) => {
                 found.groups.push(group.to_owned());
-                last = After::Group(group.to_owned());
-                from = past(group).map_or(Unbounded, Included);
+                last = ListingStart::Group(group.to_owned());
+                from = first_key_after_prefix(group).map_or(Unbounded, Included);
             }
             None => {
                 found.entries.push((key.to_owned(), value.clone()));
-                last = After::Key(key.to_owned());
+                last = ListingStart::Key(key.to_owned());
                 from = Excluded(key.as_bytes().to_vec());
             }
         }
@@ -184,7 +188,7 @@ mod tests {
             let prefix = ["", "k", "ka", "k/", "ké"][random.below(5) as usize];
             let delimiter = ["", "/", "//", "é"][random.below(4) as usize];
             let max = 1 + random.below(5) as usize;
-            let mut query = Query { prefix, delimiter, after: After::Start, max };
+            let mut query = Query { prefix, delimiter, after: ListingStart::Start, max };
             let wanted = reference(&keys, &query);
             let mut got: Vec<(String, bool)> = Vec::new();
             let mut pages = 0;
@@ -200,7 +204,7 @@ mod tests {
                 assert!(pages <= keys.len() + 1, "seed {seed}: does not end");
                 let Some(after) = page.next else { break };
                 let token = after.to_token().expect("a token");
-                query.after = After::from_token(&token).expect("our own token");
+                query.after = ListingStart::from_token(&token).expect("our own token");
             }
             assert_eq!(got, wanted, "seed {seed} prefix {prefix:?} delimiter {delimiter:?} {max}");
         }
@@ -210,17 +214,18 @@ mod tests {
     fn start_after_a_key_inside_a_group_still_shows_the_group() {
         let index: BTreeMap<Vec<u8>, ()> =
             ["a/1", "a/2", "b"].map(|k| (k.as_bytes().to_vec(), ())).into();
-        let query = Query { delimiter: "/", after: After::Key("a/1".into()), max: 10, prefix: "" };
+        let query =
+            Query { delimiter: "/", after: ListingStart::Key("a/1".into()), max: 10, prefix: "" };
         let found = page(&index, &query);
         assert_eq!(found.groups, ["a/"]);
-        assert_eq!(after_marker("a/", "", "/"), After::Group("a/".into()));
-        assert_eq!(after_marker("a/1", "", "/"), After::Key("a/1".into()));
+        assert_eq!(after_marker("a/", "", "/"), ListingStart::Group("a/".into()));
+        assert_eq!(after_marker("a/1", "", "/"), ListingStart::Key("a/1".into()));
     }
 
     #[test]
     fn foreign_tokens_are_refused() {
         for bad in ["", "zz", "00", hex::encode("x").as_str(), hex::encode([b'k', 0xFF]).as_str()] {
-            assert_eq!(After::from_token(bad), None, "{bad}");
+            assert_eq!(ListingStart::from_token(bad), None, "{bad}");
         }
     }
 }

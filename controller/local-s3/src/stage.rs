@@ -30,35 +30,39 @@ use s3s::{
 use tokio::sync::{Semaphore, mpsc};
 
 use super::{
-    durable::blocking,
+    durable::run_blocking,
     format::{self, Head},
     internal,
 };
 
-/// Bodies up to this size are collected in memory and written at once.
-const GATHER_BYTES_MAX: u64 = 1024 * 1024;
-/// Pieces in the queue to the writing thread, per upload.
-const QUEUE_PIECES: usize = 8;
-/// Large bodies that are received at the same time, at most. Each needs a blocking thread; the
-/// others (tokio has 512) are for all other work.
-const STREAMS_MAX: usize = 64;
-/// The timeout for the next piece of a body.
-const BODY_IDLE: Duration = Duration::from_secs(60);
-/// Objects up to this size may use a disk's reserve, so that a cluster can renew its ownership.
-const SMALL_BYTES: u64 = 4096;
+/// Maximum size of a request body that is collected in memory and written at once. Larger bodies
+/// are streamed to the file.
+const BUFFERED_BODY_BYTES_MAX: u64 = 1024 * 1024;
+/// Maximum number of received pieces of one request body that wait for the thread that writes them
+/// to disk.
+const QUEUED_PIECES_MAX: usize = 8;
+/// Maximum number of large request bodies that are streamed to disk at the same time. Each occupies
+/// one of tokio's 512 blocking threads, and the rest must stay free for other work.
+const STREAMED_BODIES_MAX: usize = 64;
+/// How long the server waits for the next piece of a request body before it fails the request.
+const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Objects up to this size are written even if the disk's free space is below the reserve, so that
+/// a cluster can still renew the small object that marks the bucket as its own.
+const RESERVE_EXEMPT_BYTES_MAX: u64 = 4096;
 const COPY_BUFFER_BYTES: usize = 256 * 1024;
 /// S3's own limit for one PUT or part.
 pub(super) const BODY_BYTES_MAX: u64 = 5 * 1024 * 1024 * 1024;
 
 /// A complete and synced file without its final name. Deleted when dropped without a commit.
-pub(super) struct Staged {
+pub(super) struct StagedFile {
     path: PathBuf,
     pub(super) head: Head,
     committed: bool,
 }
 
-impl Staged {
-    /// Renames the file. This is durable after the next sync of the folder of `to`.
+impl StagedFile {
+    /// Renames the temporary file to its final path. The rename is durable only after the next
+    /// fsync of the folder of `to`.
     pub(super) fn rename(mut self, to: &Path) -> io::Result<Head> {
         fs::rename(&self.path, to)?;
         self.committed = true;
@@ -66,7 +70,7 @@ impl Staged {
     }
 }
 
-impl Drop for Staged {
+impl Drop for StagedFile {
     fn drop(&mut self) {
         if !self.committed {
             // If this fails, the next start removes the file.
@@ -75,20 +79,22 @@ impl Drop for Staged {
     }
 }
 
-/// What the client says about the body.
+/// The length and checksums that the client has declared for a request body. The received bytes are
+/// verified against them.
 #[derive(Default)]
-pub(super) struct Claims {
+pub(super) struct DeclaredBodyInfo {
     pub(super) length: Option<i64>,
     pub(super) md5: Option<String>,
     pub(super) checksum: Checksum,
     pub(super) trailers: Option<TrailingHeaders>,
 }
 
-/// A source of bytes for an assembled body.
+/// A source of bytes for an object that is built from existing files, by a copy or by completing a
+/// multipart upload.
 pub(super) enum Source {
     /// A range of a file's bytes.
     Range(File, std::ops::Range<u64>),
-    /// The body of a part. Its etag and size must match.
+    /// The body of an uploaded part. The header of the part's file must have this etag and size.
     Part { path: PathBuf, etag: std::sync::Arc<str>, size: u64 },
 }
 
@@ -110,21 +116,22 @@ impl Source {
     }
 }
 
-/// The folder of a bucket's unfinished files.
+/// A bucket's `tmp/` folder, in which object files are written before they are renamed into place.
 pub(super) struct Staging {
     dir: PathBuf,
     next: AtomicU64,
-    streams: Semaphore,
+    stream_permits: Semaphore,
 }
 
-/// A file that is being written.
+/// Writes the body of a temporary object file, and computes its checksums. Deletes the file if
+/// dropped before `finish`.
 struct Writer {
     file: File,
     path: PathBuf,
     offset: u64,
     size: u64,
     md5: Md5,
-    checks: ChecksumHasher,
+    checksums: ChecksumHasher,
     done: bool,
 }
 
@@ -137,26 +144,27 @@ impl Drop for Writer {
 }
 
 impl Writer {
-    fn create(path: PathBuf, head: &Head, checks: ChecksumHasher) -> io::Result<Self> {
+    fn create(path: PathBuf, head: &Head, checksums: ChecksumHasher) -> io::Result<Self> {
         let offset = u64::from(format::reserve(head)?);
         let mut file = File::options().read(true).write(true).create_new(true).open(&path)?;
         file.seek(SeekFrom::Start(offset))?;
-        Ok(Self { file, path, offset, size: 0, md5: Md5::new(), checks, done: false })
+        Ok(Self { file, path, offset, size: 0, md5: Md5::new(), checksums, done: false })
     }
 
     fn write(&mut self, piece: &[u8]) -> io::Result<()> {
         self.check_free_space(piece.len() as u64)?;
         self.file.write_all(piece)?;
         self.md5.update(piece);
-        self.checks.update(piece);
+        self.checksums.update(piece);
         self.size += piece.len() as u64;
         Ok(())
     }
 
-    /// Refuses bytes that would take the last half of the disk's reserve: the metadata may be on
-    /// this disk. The first half is for flushes while the leader refuses new names.
+    /// Fails if writing `bytes` would leave less than half of the disk's reserve free, because the
+    /// metadata server may need this disk. The other half lets flushes go on while the leader
+    /// already refuses new files.
     fn check_free_space(&self, bytes: u64) -> io::Result<()> {
-        if self.size + bytes <= SMALL_BYTES {
+        if self.size + bytes <= RESERVE_EXEMPT_BYTES_MAX {
             return Ok(());
         }
         let disk = nix::sys::statvfs::fstatvfs(&self.file)?;
@@ -168,7 +176,7 @@ impl Writer {
     }
 
     /// Writes the header and syncs the file. The etag is the body's MD5, unless `head` has one.
-    fn finish(mut self, mut head: Head) -> io::Result<(Staged, [u8; 16], Checksum)> {
+    fn finish(mut self, mut head: Head) -> io::Result<(StagedFile, [u8; 16], Checksum)> {
         let digest: [u8; 16] = std::mem::take(&mut self.md5).finalize().into();
         if head.etag.is_empty() {
             head.etag = hex::encode(digest);
@@ -178,8 +186,8 @@ impl Writer {
         self.file.write_all_at(&format::encode(&head, offset)?, 0)?;
         self.file.sync_data()?;
         self.done = true;
-        let checks = std::mem::take(&mut self.checks).finalize();
-        Ok((Staged { path: self.path.clone(), head, committed: false }, digest, checks))
+        let checksums = std::mem::take(&mut self.checksums).finalize();
+        Ok((StagedFile { path: self.path.clone(), head, committed: false }, digest, checksums))
     }
 }
 
@@ -195,30 +203,35 @@ impl Staging {
         if swept > 0 {
             tracing::info!(swept, dir = %dir.display(), "removed unfinished files after a crash");
         }
-        Ok(Self { dir, next: AtomicU64::new(0), streams: Semaphore::new(STREAMS_MAX) })
+        Ok(Self {
+            dir,
+            next: AtomicU64::new(0),
+            stream_permits: Semaphore::new(STREAMED_BODIES_MAX),
+        })
     }
 
     fn path(&self) -> PathBuf {
         self.dir.join(self.next.fetch_add(1, Ordering::Relaxed).to_string())
     }
 
-    /// Receives a body from the network.
+    /// Writes a request body to a synced temporary file, and verifies its declared length and
+    /// checksums.
     pub(super) async fn receive(
         &self,
         head: Head,
         body: Option<StreamingBlob>,
-        claims: Claims,
-    ) -> S3Result<Staged> {
+        claims: DeclaredBodyInfo,
+    ) -> S3Result<StagedFile> {
         let expected = match claims.length.map(u64::try_from) {
             None => None,
             Some(Ok(n)) if n <= BODY_BYTES_MAX => Some(n),
             Some(Ok(_)) => return Err(s3_error!(EntityTooLarge)),
             Some(Err(_)) => return Err(s3_error!(InvalidArgument, "negative length")),
         };
-        let checks = hasher_for(&claims);
+        let checksums = hasher_for(&claims);
         let path = self.path();
         let (staged, digest, sums) = match expected {
-            Some(n) if n <= GATHER_BYTES_MAX => {
+            Some(n) if n <= BUFFERED_BODY_BYTES_MAX => {
                 let mut pieces: Vec<Bytes> = Vec::new();
                 let mut size = 0;
                 if let Some(mut body) = body {
@@ -231,17 +244,17 @@ impl Staging {
                     }
                 }
                 check_length(size, expected)?;
-                blocking(move || {
-                    let mut writer = Writer::create(path, &head, checks)?;
+                run_blocking(move || {
+                    let mut writer = Writer::create(path, &head, checksums)?;
                     pieces.iter().try_for_each(|piece| writer.write(piece))?;
                     writer.finish(head)
                 })
                 .await
                 .map_err(|e| internal("write an object", e))?
             }
-            _ => self.stream(path, head, body, expected, checks).await?,
+            _ => self.stream(path, head, body, expected, checksums).await?,
         };
-        verify(&claims, &digest, &sums)?;
+        verify_checksums(&claims, &digest, &sums)?;
         Ok(staged)
     }
 
@@ -251,18 +264,19 @@ impl Staging {
         head: Head,
         body: Option<StreamingBlob>,
         expected: Option<u64>,
-        checks: ChecksumHasher,
-    ) -> S3Result<(Staged, [u8; 16], Checksum)> {
+        checksums: ChecksumHasher,
+    ) -> S3Result<(StagedFile, [u8; 16], Checksum)> {
         let _permit = self
-            .streams
+            .stream_permits
             .acquire()
             .await
             .map_err(|e| internal("take in a body", io::Error::other(e)))?;
-        let (queue, mut pieces) = mpsc::channel::<Bytes>(QUEUE_PIECES);
-        // Sent after the whole body. Without it, the end of the queue is a failure.
+        let (queue, mut pieces) = mpsc::channel::<Bytes>(QUEUED_PIECES_MAX);
+        // This channel signals that the whole body has arrived. If the queue closes without the
+        // signal, the writer discards the file.
         let (whole, is_whole) = std::sync::mpsc::channel::<()>();
-        let writing = tokio::spawn(blocking(move || {
-            let mut writer = Writer::create(path, &head, checks)?;
+        let writing = tokio::spawn(run_blocking(move || {
+            let mut writer = Writer::create(path, &head, checksums)?;
             while let Some(piece) = pieces.blocking_recv() {
                 writer.write(&piece)?;
             }
@@ -310,19 +324,24 @@ impl Staging {
         }
     }
 
-    /// Stages an empty body.
-    pub(super) async fn empty(&self, head: Head) -> S3Result<Staged> {
-        self.receive(head, None, Claims { length: Some(0), ..Claims::default() }).await
+    /// Creates a synced temporary file with a header and an empty body.
+    pub(super) async fn empty(&self, head: Head) -> S3Result<StagedFile> {
+        self.receive(
+            head,
+            None,
+            DeclaredBodyInfo { length: Some(0), ..DeclaredBodyInfo::default() },
+        )
+        .await
     }
 
-    /// Stages a body made of ranges of other files, in order. With `hash`, its MD5 becomes the
-    /// etag. Without, `head` has the etag, and the kernel copies the bytes.
+    /// Concatenates ranges of existing files into a synced temporary file. With `hash`, the MD5 of
+    /// the result becomes the etag. Otherwise `head` has the etag, and the kernel copies the bytes.
     pub(super) async fn assemble(
         &self,
         head: Head,
         sources: Vec<Source>,
         hash: bool,
-    ) -> S3Result<Staged> {
+    ) -> S3Result<StagedFile> {
         let path = self.path();
         let work = move || {
             let mut writer = Writer::create(path, &head, ChecksumHasher::default())?;
@@ -347,7 +366,7 @@ impl Staging {
             }
             Ok(writer.finish(head)?.0)
         };
-        blocking(work).await.map_err(|e| internal("assemble an object", e))
+        run_blocking(work).await.map_err(|e| internal("assemble an object", e))
     }
 }
 
@@ -367,7 +386,7 @@ fn copy_hashed(from: &mut impl Read, to: &mut Writer) -> io::Result<u64> {
 
 /// The next piece of a received body; `None` at its end.
 async fn next_piece(body: &mut StreamingBlob) -> S3Result<Option<Bytes>> {
-    match tokio::time::timeout(BODY_IDLE, body.next()).await {
+    match tokio::time::timeout(BODY_IDLE_TIMEOUT, body.next()).await {
         Ok(None) => Ok(None),
         Ok(Some(Ok(piece))) => Ok(Some(piece)),
         Ok(Some(Err(e))) => Err(s3_error!(IncompleteBody, "the body ended early: {e}")),
@@ -394,7 +413,7 @@ const CHECKSUM_HEADERS: [&str; 5] = [
 
 /// Computes only the checksums that will be compared. The names of trailers are unknown before the
 /// end of the body, so if there are any, all cheap checksums are computed.
-fn hasher_for(claims: &Claims) -> ChecksumHasher {
+fn hasher_for(claims: &DeclaredBodyInfo) -> ChecksumHasher {
     let claimed = &claims.checksum;
     let trailers = claims.trailers.is_some();
     let mut hasher = ChecksumHasher::default();
@@ -416,7 +435,7 @@ fn hasher_for(claims: &Claims) -> ChecksumHasher {
     hasher
 }
 
-fn verify(claims: &Claims, digest: &[u8; 16], sums: &Checksum) -> S3Result<()> {
+fn verify_checksums(claims: &DeclaredBodyInfo, digest: &[u8; 16], sums: &Checksum) -> S3Result<()> {
     if let Some(claimed) = &claims.md5
         && *claimed != BASE64.encode(digest)
     {

@@ -21,12 +21,13 @@ use s3s::{S3Result, s3_error};
 use super::{
     ServerError,
     bucket::{self, BucketStore},
-    durable::{blocking, sync_dir},
+    durable::{run_blocking, sync_dir},
     internal,
 };
 
 const FORMAT: &str = "ebb-s3 1\n";
-/// How long a start waits for another server in the same directory that is just ending.
+/// How long a starting server waits for the directory's lock, which a server that is just exiting
+/// may still hold.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Store {
@@ -59,7 +60,8 @@ impl Store {
     /// Opens or creates the directory, and reads everything in it. Blocks the thread.
     pub(super) fn open(dir: &Path, wanted: &[String]) -> Result<Self, ServerError> {
         let failed = |source| ServerError::Directory { dir: dir.to_owned(), source };
-        // Object files have no owner of their own, so this mode protects them all.
+        // Mode 0700 on the top directory is what keeps other users from reading the object files
+        // below it.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
         let lock = lock(dir)?;
         let mark = dir.join("FORMAT");
@@ -116,13 +118,13 @@ impl Store {
 
     pub(super) async fn create_bucket(self: &Arc<Self>, name: String) -> S3Result<()> {
         let this = Arc::clone(self);
-        bucket::to_the_end(async move {
+        bucket::run_to_completion(async move {
             let _guard = this.creating.lock().await;
             if this.bucket(&name).is_ok() {
                 return Err(s3_error!(BucketAlreadyOwnedByYou));
             }
             let (dir, wanted) = (this.dir.clone(), name.clone());
-            let new = blocking(move || {
+            let new = run_blocking(move || {
                 bucket::create(&dir, &wanted)?;
                 BucketStore::open(&dir.join(&wanted), &wanted)
             })

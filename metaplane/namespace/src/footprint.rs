@@ -1,19 +1,19 @@
-//! The inodes that a record of the store is about, so that the leader can recall cached data when
-//! commands are applied (docs/change/PROTOCOL.md, R52).
+//! Maps records of the key-value store to inodes, so that the leader knows which cached inodes to
+//! recall from clients when a command changes a record (docs/change/PROTOCOL.md, R52).
 
 use crate::state::inode::Inode;
-use crate::state::tables::{ENTRY, INODE, REPLY, u64_at};
+use crate::state::tables::{DIR_ENTRY_TABLE, INODE_TABLE, REPLY_TABLE, u64_at};
 use ebb_dataplane_protocol::{ContentId, Generation, InodeId, codec};
 use ebb_metaplane_protocol::Attr;
 use std::hash::{DefaultHasher, Hasher};
 
-/// The inode that a record is about: the inode itself, or the directory of an entry. A remembered
-/// reply is about its command's changes, and gets a number that no inode has (they count up from
-/// 1).
+/// Returns the inode that the record with this store key belongs to; for a directory entry, the
+/// directory. A remembered reply gets a pseudo id that no inode has, so that a retry can wait for
+/// the recalls of the original command.
 pub fn inode_of(key: &[u8]) -> Option<InodeId> {
     match *key.first()? {
-        INODE | ENTRY => u64_at(key, 1).ok().map(InodeId),
-        REPLY => {
+        INODE_TABLE | DIR_ENTRY_TABLE => u64_at(key, 1).ok().map(InodeId),
+        REPLY_TABLE => {
             let mut hasher = DefaultHasher::new();
             hasher.write(key);
             Some(InodeId(hasher.finish() | 1 << 63))
@@ -22,17 +22,18 @@ pub fn inode_of(key: &[u8]) -> Option<InodeId> {
     }
 }
 
-/// Whether two versions of a record are the same to clients: they have the same attributes, and the
-/// same holder of a delegation. The progress of a flush (dirty or not, content id) doesn't count:
-/// clients see it as it was when they asked.
+/// Whether two versions of a record look the same to clients, so that the change needs no recall:
+/// attributes and delegation holder are equal. The progress of a flush (dirty flag, content id,
+/// generation) is ignored; clients may see old values of it.
 pub fn is_shown_alike(key: &[u8], before: &[u8], after: &[u8]) -> bool {
     if before == after {
         return true;
     }
-    if key.first() == Some(&ENTRY) {
-        // An entry begins with the inode that clients see. A further name has its own after that.
+    if key.first() == Some(&DIR_ENTRY_TABLE) {
+        // Compare only the first 8 bytes of a directory entry, the inode id that clients see. The
+        // id of a hard link's hidden inode may follow.
         return before.get(..8) == after.get(..8);
-    } else if key.first() != Some(&INODE) {
+    } else if key.first() != Some(&INODE_TABLE) {
         return false;
     }
     let (Ok(before), Ok(after)) = (codec::decode::<Inode>(before), codec::decode::<Inode>(after))
@@ -49,5 +50,5 @@ pub fn is_shown_alike(key: &[u8], before: &[u8], after: &[u8]) -> bool {
 
 /// Whether a record is the inode of a directory.
 pub fn is_directory(key: &[u8], value: &[u8]) -> bool {
-    key.first() == Some(&INODE) && codec::decode::<Inode>(value).is_ok_and(|n| n.is_dir())
+    key.first() == Some(&INODE_TABLE) && codec::decode::<Inode>(value).is_ok_and(|n| n.is_dir())
 }

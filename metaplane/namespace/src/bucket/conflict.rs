@@ -1,5 +1,6 @@
-//! Conflicts (PROTOCOL §9): an object of another program keeps the name. The local inode becomes
-//! `name.conflict-<id>` in the same command. Nothing is lost or overwritten.
+//! Conflicts between a local file and an object that another program wrote at the same S3 key
+//! (PROTOCOL §9). The other program's object keeps the name, and the same command renames the local
+//! file to `name.conflict-<id>`. Nothing is lost or overwritten.
 
 use crate::limits::KEY_BYTES_MAX;
 use crate::state::tables::Ctx;
@@ -8,25 +9,28 @@ use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::flush::{ForeignObject, IngestAttrs, IngestObject, More};
 use ebb_metaplane_protocol::{FileKind, FsResult};
 
-/// Room in a key for `/<offset>-<length>` (R36).
-const RANGE_NAME_BYTES: usize = 32;
+/// Bytes that a conflict name leaves free in its S3 key, for the suffix `/<offset>-<length>`. The
+/// suffix is added if only the file's dirty ranges can be saved, as separate objects (R36).
+const RANGE_SUFFIX_BYTES_MAX: usize = 32;
 
 impl Ctx<'_> {
-    /// Handles a foreign `object` that the flush of `id` found at `s3_key`.
-    pub(crate) fn conflict(
+    /// Handles another program's `object` that the flush of inode `id` found at `s3_key`: the inode
+    /// gets a conflict name, and the object gets the original name.
+    pub(crate) fn resolve_key_conflict(
         &mut self,
         id: InodeId,
         s3_key: &str,
         object: &ForeignObject,
     ) -> FsResult<()> {
-        // Our object at this key was overwritten. If it was the inode's base, reads of clean ranges
-        // now return EIO (I4), and a flush can store the file only if all of it is dirty.
-        self.disown(s3_key, id)?;
+        // The other program has overwritten our object at this key. If the file's clean bytes were
+        // in that object, reading them now returns EIO (I4), and a flush can upload the file only
+        // if all its bytes are dirty.
+        self.clear_key_owner(s3_key, id)?;
         let n = self.read().inode(id)?;
         if self.read().target_key(&n)?.as_deref() == Some(s3_key) {
             self.rename_for_conflict(id)?;
         }
-        self.adopt_at_key(s3_key, object)
+        self.import_foreign_object(s3_key, object)
     }
 
     /// Renames the inode to `name.conflict-<id>`.
@@ -37,23 +41,24 @@ impl Ctx<'_> {
         self.delete_entry(parent, &old);
         self.put_entry_of(parent, &new, &n);
         self.note_outside_name(parent)?;
-        self.note_depth(parent, new.len() + RANGE_NAME_BYTES)?;
+        self.raise_max_key_length(parent, new.len() + RANGE_SUFFIX_BYTES_MAX)?;
         let now = self.now;
         self.update(id, |n| {
             n.name = new;
-            n.changed(now);
+            n.record_attr_change(now);
         })?;
         self.touch_dir(parent, 0)
     }
 
-    /// A free name derived from `name`, short enough for a name and a key.
+    /// Returns an unused name of the form `name.conflict-<id>` in `dir`. Shortens `name` if the
+    /// result would exceed the length limit of a file name or of an S3 key.
     pub(crate) fn conflict_name(
         &self,
         dir: InodeId,
         name: &[u8],
         id: InodeId,
     ) -> FsResult<Vec<u8>> {
-        let before = self.read().prefix_of(dir)?.len() + RANGE_NAME_BYTES;
+        let before = self.read().prefix_of(dir)?.len() + RANGE_SUFFIX_BYTES_MAX;
         let name_bytes_max = KEY_BYTES_MAX.saturating_sub(before).min(NAME_BYTES_MAX);
         for salt in 0u32.. {
             let suffix = match salt {
@@ -65,7 +70,7 @@ impl Ctx<'_> {
                 keep -= 1;
             }
             let candidate = [&name[..keep], suffix.as_bytes()].concat();
-            let here = self.read().name_elsewhere(dir, &candidate)?.is_none();
+            let here = self.read().other_shard_for_name(dir, &candidate)?.is_none();
             if here && self.read().entry(dir, &candidate)?.is_none() {
                 return Ok(candidate);
             }
@@ -73,14 +78,19 @@ impl Ctx<'_> {
         unreachable!("a directory holds fewer names than there are suffixes")
     }
 
-    /// Adds a foreign object under its name, unless that name is in use. Directories on its path
-    /// that were renamed or removed meanwhile are made again: a foreign object is never hidden.
-    pub(crate) fn adopt_at_key(&mut self, s3_key: &str, object: &ForeignObject) -> FsResult<()> {
+    /// Creates a file for an object that another program wrote, unless the object's name is in use.
+    /// Directories on the object's path that were renamed or removed meanwhile are created again,
+    /// so that the object is never hidden.
+    pub(crate) fn import_foreign_object(
+        &mut self,
+        s3_key: &str,
+        object: &ForeignObject,
+    ) -> FsResult<()> {
         if self.read().owner_of(s3_key)?.is_some() || s3_key.ends_with('/') {
             return Ok(());
         }
         let mut names: Vec<&str> = s3_key.split('/').collect();
-        if self.read().name_elsewhere(InodeId::ROOT, names[0].as_bytes())?.is_some() {
+        if self.read().other_shard_for_name(InodeId::ROOT, names[0].as_bytes())?.is_some() {
             return Ok(());
         }
         let Some(name) = names.pop() else { return Ok(()) };
@@ -102,11 +112,11 @@ impl Ctx<'_> {
         }
         let found =
             IngestObject { key: s3_key.to_owned(), etag: object.etag.clone(), size: object.size };
-        self.create_found(parent, name.as_bytes(), Some(&found), &object.attrs)?;
+        self.create_inode_from_s3(parent, name.as_bytes(), Some(&found), &object.attrs)?;
         self.touch_dir(parent, 0)
     }
 
-    /// Makes a directory on the path of a foreign object.
+    /// Creates a missing directory on the path of an object that another program wrote.
     fn recreate_directory(
         &mut self,
         parent: InodeId,
@@ -123,9 +133,9 @@ impl Ctx<'_> {
             complete: true,
             foreign: false,
         };
-        let id = self.create_found(parent, name, None, &attrs)?;
+        let id = self.create_inode_from_s3(parent, name, None, &attrs)?;
         let now = self.now;
-        self.update(id, |n| n.changed(now))?;
+        self.update(id, |n| n.record_attr_change(now))?;
         self.touch_dir(parent, 0)?;
         Ok(id)
     }

@@ -1,6 +1,6 @@
 //! Checks inodes, names and directories.
 
-use super::{Check, Found, finding, shown};
+use super::{Check, FindingSink, finding, quoted_name};
 use crate::Reader;
 use crate::limits::KEY_BYTES_MAX;
 use crate::state::counters::Counter;
@@ -12,35 +12,37 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::{Repair, Rule};
 use ebb_metaplane_protocol::shards::of_inode;
 
-/// The values of a directory that follow from its entries.
+/// The counts in a directory's inode that can be recomputed from its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Below {
+pub(crate) struct SubtreeSummary {
     /// Number of subdirectories.
     pub(crate) directories: u32,
-    /// Incompletely listed directories of its subtree, without itself.
+    /// Number of directories below this one that aren't completely listed from S3.
     pub(crate) incomplete: u64,
-    /// Maximum length of the keys below, relative to the directory.
+    /// Maximum length in bytes of the S3 keys below the directory, without the directory's own
+    /// prefix.
     pub(crate) deepest: u32,
 }
 
-/// Position of an inode in the tree.
+/// Whether an inode can be reached from the root directory, as `ebb fsck` finds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
-    /// Below the root, under its name.
+pub(crate) enum TreePosition {
+    /// The inode is reachable: its parent directory has an entry for it.
     Named,
-    /// Its directory has no such entry.
+    /// The inode's parent directory is missing, or has no entry for the inode.
     Lost,
-    /// Its directories form a cycle, or end at a missing one.
+    /// The inode's ancestors form a cycle, or one of them is missing.
     Unreachable,
 }
 
 impl Reader<'_> {
-    /// Computes the values that follow from a directory's entries.
-    pub(crate) fn below(&self, dir: InodeId) -> FsResult<Below> {
-        let mut sum = Below::default();
+    /// Recomputes a directory's counts from its entries: subdirectories, unlisted directories, and
+    /// the longest S3 key.
+    pub(crate) fn summarize_subtree(&self, dir: InodeId) -> FsResult<SubtreeSummary> {
+        let mut sum = SubtreeSummary::default();
         let mut from = Vec::new();
         loop {
-            let page = self.entries_held(dir, &from, super::PAGE)?;
+            let page = self.entries_held(dir, &from, super::RECORDS_PER_STEP)?;
             let Some((last, _)) = page.last() else { return Ok(sum) };
             from.clone_from(last);
             for (name, id) in page {
@@ -56,53 +58,56 @@ impl Reader<'_> {
         }
     }
 
-    pub(crate) fn place(&self, n: &Inode) -> FsResult<Place> {
+    pub(crate) fn tree_position(&self, n: &Inode) -> FsResult<TreePosition> {
         if n.id == InodeId::ROOT {
-            return Ok(Place::Named);
+            return Ok(TreePosition::Named);
         }
         let dir = self.find_inode(n.parent)?;
         let is_dir = dir.as_ref().is_some_and(|d| d.is_dir() && d.nlink > 0);
         if !is_dir || self.holder(n.parent, &n.name)? != Some(n.id) {
-            return Ok(Place::Lost);
+            return Ok(TreePosition::Lost);
         }
         if !n.is_dir() {
-            return Ok(Place::Named);
+            return Ok(TreePosition::Named);
         }
         let mut at = n.parent;
         for _ in 0..KEY_BYTES_MAX {
             if at == InodeId::ROOT {
-                return Ok(Place::Named);
+                return Ok(TreePosition::Named);
             }
             match self.find_inode(at)? {
                 Some(dir) => at = dir.parent,
                 None => break,
             }
         }
-        Ok(Place::Unreachable)
+        Ok(TreePosition::Unreachable)
     }
 
-    /// Whether an inode without a name may stay: it is open, or may be.
-    pub(crate) fn may_stay_unnamed(&self, n: &Inode) -> bool {
+    /// Whether an inode must be kept: it has a name, has an open handle, or may be open under a
+    /// lease.
+    pub(crate) fn is_still_referenced(&self, n: &Inode) -> bool {
         n.nlink > 0 || self.is_open(n.id) || self.is_lingering(n.id)
     }
 
-    /// Whether a clean inode agrees with its object (I3). `moving`: some objects of a renamed
-    /// directory may not be marked yet.
+    /// Checks that an inode marked as clean matches its S3 object (I3); true for all other inodes.
+    /// With `moving`, a directory rename is in progress, so the object may still be at its old key.
     pub(crate) fn is_validly_clean(&self, n: &Inode, moving: bool) -> FsResult<bool> {
         if n.phase != Phase::Clean || !n.has_key() || n.lost {
             return Ok(true);
         }
         if n.is_dir() && n.layout.backing.is_none() {
-            // Known only from the keys below it, or from a marker that was deleted outside.
+            // A clean directory needs no marker object: it may be known only from the keys below
+            // it, or another program may have deleted its marker.
             return Ok(n.meta_version == n.stored_meta);
         }
         match (&n.layout.backing, self.target_key(n)?) {
-            (Some(b), Some(key)) => Ok(n.is_settled_at(if moving { &b.key } else { &key })),
+            (Some(b), Some(key)) => Ok(n.matches_object_at(if moving { &b.key } else { &key })),
             _ => Ok(false),
         }
     }
 
-    /// Whether a running flush has its attempt.
+    /// Checks that the S3 key of an inode that is being uploaded has the upload's request in
+    /// flight. True if the inode isn't being uploaded.
     pub(crate) fn has_attempt(&self, n: &Inode) -> FsResult<bool> {
         let Phase::Flushing(f) = &n.phase else { return Ok(true) };
         let state = self.key_state(&f.key)?;
@@ -110,14 +115,15 @@ impl Reader<'_> {
     }
 }
 
-/// Whether an inode may have further names.
+/// Whether hard links may point to this inode: it has a name, and is neither a directory nor a hard
+/// link itself.
 fn may_have_links(n: &Inode) -> bool {
     !n.is_dir() && n.link_of().is_none() && n.nlink > 0
 }
 
 impl Reader<'_> {
     /// The number of a file's names.
-    pub(crate) fn names_of(&self, n: &Inode) -> FsResult<u32> {
+    pub(crate) fn count_file_names(&self, n: &Inode) -> FsResult<u32> {
         let mut names = 1;
         for id in self.links(n.id)? {
             names += u32::from(self.find_inode(id)?.is_some_and(|l| l.link_of() == Some(n.id)));
@@ -127,9 +133,14 @@ impl Reader<'_> {
 }
 
 impl Check {
-    pub(super) fn inode(&mut self, r: Reader<'_>, k: &[u8], found: Found<'_>) -> FsResult<()> {
+    pub(super) fn inode(
+        &mut self,
+        r: Reader<'_>,
+        k: &[u8],
+        found: FindingSink<'_>,
+    ) -> FsResult<()> {
         let id = InodeId(u64_at(k, 1)?);
-        self.counted(k);
+        self.count_record(k);
         self.checked.inodes += 1;
         let n = r.find_inode(id)?.ok_or_else(|| corrupt("inode"))?;
         if n.id != id {
@@ -142,35 +153,35 @@ impl Check {
             && id
                 == InodeId::new(id.origin(), incarnation, id.0 & ((1 << InodeId::COUNTER_BITS) - 1))
         {
-            self.given(Counter::NextInode, id.0 & ((1 << InodeId::COUNTER_BITS) - 1));
+            self.record_used_id(Counter::NextInode, id.0 & ((1 << InodeId::COUNTER_BITS) - 1));
         }
         self.checked.bytes += if n.is_file() { n.size } else { 0 };
-        let dirty = n.queued().is_some();
+        let dirty = n.dirty_queue_position().is_some();
         self.checked.dirty += u64::from(dirty);
         self.count(Counter::DirtyInodes, i64::from(dirty));
         self.count(Counter::UsedBytes, if n.is_file() { n.size as i64 } else { 0 });
         self.count(Counter::LostFiles, i64::from(n.lost));
         n.inline_charge().counts().into_iter().for_each(|(counter, by)| self.count(counter, by));
-        self.stamp(r, &n, found)?;
-        let name = shown(&n.name);
+        self.check_volume_id(r, &n, found)?;
+        let name = quoted_name(&n.name);
         let derive = Repair::Derive(id);
 
         if n.is_dir() != n.dir.is_some() {
             return Err(corrupt(&format!("inode {id}: its kind and its content differ")));
         }
         if n.nlink > 0 {
-            match r.place(&n)? {
-                Place::Named => {}
-                Place::Lost => {
+            match r.tree_position(&n)? {
+                TreePosition::Named => {}
+                TreePosition::Lost => {
                     let what = format!("inode {id} has no entry {name} in directory {}", n.parent);
                     found(finding(Rule::Orphan, what, Repair::Orphan(id)));
                 }
-                Place::Unreachable => {
+                TreePosition::Unreachable => {
                     let what = format!("directory {id} {name} is not below the root");
                     found(finding(Rule::Loop, what, Repair::Orphan(id)));
                 }
             }
-        } else if !r.may_stay_unnamed(&n) {
+        } else if !r.is_still_referenced(&n) {
             let what = format!("inode {id} has no name and is not open");
             found(finding(Rule::Unnamed, what, Repair::Orphan(id)));
         }
@@ -181,14 +192,14 @@ impl Check {
             found(finding(Rule::Links, what, Repair::Orphan(id)));
         }
         if may_have_links(&n) {
-            let links = r.names_of(&n)?;
+            let links = r.count_file_names(&n)?;
             if n.nlink != links {
                 let what = format!("file {id} {name} has {} links and not {links}", n.nlink);
                 found(finding(Rule::Links, what, derive.clone()));
             }
         }
         if let Some(d) = &n.dir {
-            let below = r.below(id)?;
+            let below = r.summarize_subtree(id)?;
             let links = 2 + below.directories;
             if n.nlink != links && n.nlink > 0 {
                 let what = format!("directory {id} {name} has {} links and not {links}", n.nlink);
@@ -208,7 +219,7 @@ impl Check {
                 found(finding(Rule::Depth, what, derive.clone()));
             }
         }
-        for (rule, what) in r.missing(&n)? {
+        for (rule, what) in r.missing_derived_records(&n)? {
             found(finding(rule, format!("inode {id} {name}: {what}"), derive.clone()));
         }
         if n.generation < n.layout.clean_generation {
@@ -218,7 +229,7 @@ impl Check {
             );
             found(finding(Rule::Clean, what, None));
         }
-        if !r.is_validly_clean(&n, self.moves)? {
+        if !r.is_validly_clean(&n, self.has_dir_renames)? {
             let what = format!("inode {id} {name} is clean, but S3 doesn't have it under its path");
             found(finding(Rule::Clean, what, Repair::Dirty(id)));
         }
@@ -239,13 +250,13 @@ impl Check {
         r: Reader<'_>,
         k: &[u8],
         v: &[u8],
-        found: Found<'_>,
+        found: FindingSink<'_>,
     ) -> FsResult<()> {
         self.checked.names += 1;
-        let (dir, id) = (InodeId(u64_at(k, 1)?), crate::tree::link::holder_in(v)?);
+        let (dir, id) = (InodeId(u64_at(k, 1)?), crate::tree::link::name_owner_in_entry(v)?);
         let name = &k[9..];
-        if let Some(why) = r.wrong_name(dir, name, id)? {
-            let what = format!("directory {dir} has {} for inode {id}: {why}", shown(name));
+        if let Some(why) = r.dir_entry_defect(dir, name, id)? {
+            let what = format!("directory {dir} has {} for inode {id}: {why}", quoted_name(name));
             found(finding(Rule::Name, what, Repair::Name(dir, name.to_vec())));
         }
         Ok(())
@@ -253,8 +264,9 @@ impl Check {
 }
 
 impl Reader<'_> {
-    /// The defect of an entry, if it has one.
-    pub(crate) fn wrong_name(
+    /// Checks a directory entry against the inodes of the directory and the file. Returns what is
+    /// wrong with the entry, if anything.
+    pub(crate) fn dir_entry_defect(
         &self,
         dir: InodeId,
         name: &[u8],

@@ -21,11 +21,11 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A locked range.
+/// One advisory lock on a byte range of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
 pub(crate) struct LockedRange {
     pub(crate) start: u64,
-    /// The last byte.
+    /// Offset of the last locked byte (inclusive).
     pub(crate) end: u64,
     pub(crate) session: SessionId,
     pub(crate) owner: u64,
@@ -41,7 +41,7 @@ impl LockedRange {
     }
 }
 
-/// The locks that conflict with `lock`.
+/// Returns the locks in `held` that conflict with the session's requested `lock`.
 fn all_conflicts(
     held: &[LockedRange],
     session: SessionId,
@@ -58,7 +58,7 @@ fn all_conflicts(
     })
 }
 
-/// The first conflicting lock.
+/// Returns the first lock in `held` that conflicts with the session's requested `lock`.
 fn first_conflict<'h>(
     held: &'h [LockedRange],
     session: SessionId,
@@ -67,9 +67,9 @@ fn first_conflict<'h>(
     all_conflicts(held, session, *lock).next()
 }
 
-/// A range as programs see it: joined with the adjacent ones of the same owner and kind, which were
-/// locked through other open files.
-fn joined(held: &[LockedRange], mut range: LockedRange) -> LockedRange {
+/// Extends a locked range over the adjacent ranges of the same owner and mode, as programs expect
+/// to see it. Such ranges are stored separately if they were locked through different open files.
+fn merge_adjacent_ranges(held: &[LockedRange], mut range: LockedRange) -> LockedRange {
     let LockedRange { session, owner, exclusive, .. } = range;
     let alike = held.iter().filter(|h| h.is_of(session, owner) && h.exclusive == exclusive);
     for h in alike.clone() {
@@ -85,9 +85,9 @@ fn joined(held: &[LockedRange], mut range: LockedRange) -> LockedRange {
     range
 }
 
-/// Applies `lock` to a file's locks. They stay sorted. Adjacent ranges of an owner are joined if
-/// they were locked through the same open file.
-fn change(held: &mut Vec<LockedRange>, session: SessionId, file: u64, lock: &Lock) {
+/// Applies a lock or unlock request to `held`, the sorted list of a file's locked ranges. Adjacent
+/// ranges of an owner are merged if they were locked through the same open file.
+fn apply_lock_request(held: &mut Vec<LockedRange>, session: SessionId, file: u64, lock: &Lock) {
     let (own, mut rest): (Vec<LockedRange>, Vec<LockedRange>) =
         held.iter().partition(|h| h.is_of(session, lock.owner));
     let mut after = Vec::with_capacity(own.len() + 2);
@@ -127,7 +127,7 @@ fn change(held: &mut Vec<LockedRange>, session: SessionId, file: u64, lock: &Loc
 
 impl Reader<'_> {
     pub(crate) fn locks(&self, inode: InodeId) -> FsResult<Vec<LockedRange>> {
-        match self.0.get(&key(LOCK, &[&be(inode.0)])) {
+        match self.0.get(&key(LOCK_TABLE, &[&be(inode.0)])) {
             None => Ok(Vec::new()),
             Some(bytes) => codec::decode(&bytes).map_err(|_| corrupt("locks")),
         }
@@ -135,11 +135,12 @@ impl Reader<'_> {
 
     /// Whether a session has locks on a file.
     pub(crate) fn has_locks(&self, session: SessionId, inode: InodeId) -> bool {
-        self.0.get(&key(SESSION_LOCK, &[&be(session.0), &be(inode.0)])).is_some()
+        self.0.get(&key(SESSION_LOCK_TABLE, &[&be(session.0), &be(inode.0)])).is_some()
     }
 
-    /// Returns `Again` if another session has claimed the end of the file (R71).
-    pub(crate) fn check_end(&self, session: SessionId, inode: InodeId) -> FsResult<()> {
+    /// Returns `Again` if another session holds the file's append lock, which allows it alone to
+    /// change the file's end (R71).
+    pub(crate) fn check_append_lock(&self, session: SessionId, inode: InodeId) -> FsResult<()> {
         match first_conflict(&self.locks(inode)?, session, &end(LockMode::Exclusive)) {
             Some(_) => Err(crate::again(crate::why::LOCKED)),
             None => Ok(()),
@@ -165,13 +166,16 @@ impl Reader<'_> {
         lock: &Lock,
     ) -> FsResult<Option<Locked>> {
         let held = self.locks(inode)?;
-        Ok(first_conflict(&held, session, lock).map(|h| joined(&held, *h)).map(|h| Locked {
-            start: h.start,
-            end: h.end,
-            exclusive: h.exclusive,
-            // A process id of another machine means nothing to the caller.
-            pid: if h.session == session { h.pid } else { 0 },
-        }))
+        Ok(first_conflict(&held, session, lock).map(|h| merge_adjacent_ranges(&held, *h)).map(
+            |h| Locked {
+                start: h.start,
+                end: h.end,
+                exclusive: h.exclusive,
+                // Report the process id only for a lock of the caller's own session: an id from
+                // another host means nothing to the caller.
+                pid: if h.session == session { h.pid } else { 0 },
+            },
+        ))
     }
 }
 
@@ -199,8 +203,9 @@ impl Ctx<'_> {
             });
         }
         let before = held.len();
-        change(&mut held, session, file, lock);
-        // An unlock in the middle of a range makes two of it.
+        apply_lock_request(&mut held, session, file, lock);
+        // The limit also applies to an unlock in the middle of a range, because that splits the
+        // range in two.
         let adds = lock.mode != LockMode::Unlock || held.len() > before;
         let is_bounded = adds && lock.owner != END_OWNER;
         if held.len() > LOCKS_PER_INODE_MAX && is_bounded {
@@ -225,7 +230,8 @@ impl Ctx<'_> {
         self.put_locks_of(session, inode, &held)
     }
 
-    /// Stores a file's locks after a change by `session`.
+    /// Saves a file's locked ranges after `session` has changed them, and updates the index of the
+    /// files on which that session has locks.
     fn put_locks_of(
         &mut self,
         session: SessionId,
@@ -233,7 +239,7 @@ impl Ctx<'_> {
         held: &[LockedRange],
     ) -> FsResult<()> {
         self.put_locks(inode, held)?;
-        let place = key(SESSION_LOCK, &[&be(session.0), &be(inode.0)]);
+        let place = key(SESSION_LOCK_TABLE, &[&be(session.0), &be(inode.0)]);
         match held.iter().any(|h| h.session == session) {
             true => self.kv.put(&place, &[]),
             false => self.kv.delete(&place),
@@ -241,14 +247,15 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Claims the end of a file. Opens the file, unless `handle` has it open.
+    /// Takes a file's append lock for a session, and returns a write grant. Opens the file, unless
+    /// `handle` already has it open.
     pub(crate) fn append(
         &mut self,
         session: SessionId,
         inode: InodeId,
         handle: Option<HandleId>,
     ) -> FsResult<OpOutcome> {
-        self.read().check_end(session, inode)?;
+        self.read().check_append_lock(session, inode)?;
         if let Some(handle) = handle {
             self.read().check_handle_here(session, handle)?;
             if self.read().handle(session, handle)?.is_none_or(|h| h.inode != inode) {
@@ -263,17 +270,17 @@ impl Ctx<'_> {
         Ok(opened)
     }
 
-    /// Replaces a file's locks, and updates the counts of their sessions.
+    /// Replaces all locked ranges of a file, and updates each session's count of locked ranges.
     pub(crate) fn put_locks(&mut self, inode: InodeId, held: &[LockedRange]) -> FsResult<()> {
         let mut added: BTreeMap<SessionId, i32> = BTreeMap::new();
-        // A repair replaces a record that can't be read.
+        // An unreadable old record counts as empty, so that a repair can replace it.
         for (locks, each) in [(&self.read().locks(inode).unwrap_or_default()[..], -1), (held, 1)] {
             locks.iter().for_each(|lock| *added.entry(lock.session).or_default() += each);
         }
         for (session, added) in added.into_iter().filter(|(_, added)| *added != 0) {
             self.update_session(session, |s| s.locks = s.locks.saturating_add_signed(added))?;
         }
-        let place = key(LOCK, &[&be(inode.0)]);
+        let place = key(LOCK_TABLE, &[&be(inode.0)]);
         match held.is_empty() {
             true => self.kv.delete(&place),
             false => self.kv.put(&place, &codec::encode(&held.to_vec())),
@@ -283,13 +290,14 @@ impl Ctx<'_> {
 
     /// Ends a session's locks on a file.
     pub(crate) fn drop_locks(&mut self, session: SessionId, inode: InodeId) -> FsResult<()> {
-        self.kv.delete(&key(SESSION_LOCK, &[&be(session.0), &be(inode.0)]));
+        self.kv.delete(&key(SESSION_LOCK_TABLE, &[&be(session.0), &be(inode.0)]));
         let mut held = self.read().locks(inode)?;
         held.retain(|h| h.session != session);
         self.put_locks(inode, &held)
     }
 
-    /// Repair: deletes locks of sessions that have no record of them.
+    /// Repairs a file's locks for `ebb fsck`: deletes each lock whose session doesn't list the file
+    /// as locked.
     pub(crate) fn repair_locks(&mut self, inode: InodeId) -> FsResult<()> {
         let mut held = self.read().locks(inode)?;
         let r = self.read();
@@ -341,7 +349,7 @@ mod tests {
                     continue;
                 }
                 let file = rng.random_range(1..3);
-                change(&mut held, SessionId(session), file, &lock);
+                apply_lock_request(&mut held, SessionId(session), file, &lock);
                 for byte in covered {
                     byte.retain(|(s, o, _)| (*s, *o) != (session, owner));
                     if mode != LockMode::Unlock {
@@ -360,7 +368,7 @@ mod tests {
                 let most = 4 * (BYTES + 1);
                 assert!(held.len() <= most && held.is_sorted(), "seed {seed}: {held:?}");
                 let is_joined = held.iter().all(|a| {
-                    let a = joined(&held, *a);
+                    let a = merge_adjacent_ranges(&held, *a);
                     let next = |b: &&LockedRange| {
                         a.end.checked_add(1) == Some(b.start)
                             || b.end.checked_add(1) == Some(a.start)

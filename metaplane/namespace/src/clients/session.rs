@@ -1,4 +1,5 @@
-//! Sessions: leases of clients, remembered replies (I7), and the fence at their end (PROTOCOL §5).
+//! Client sessions: opening them, remembering replies so that a retry is applied only once (I7),
+//! and fencing a session's files when it ends (PROTOCOL §5).
 
 use crate::Reader;
 use crate::limits::*;
@@ -14,20 +15,21 @@ use ebb_metaplane_protocol::rights::Holder;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::BTreeSet;
 
-/// Up to this many remembered replies are deleted by single lookups; more need a scan.
-const FORGET_SINGLY_MAX: u64 = 8;
+/// Maximum number of acknowledged replies that are deleted by looking each one up. More are found
+/// by a range scan.
+const REPLIES_DELETED_WITHOUT_SCAN_MAX: u64 = 8;
 
-/// Handles that are closed at a time.
-const END_STEP: usize = 1_024;
+/// Number of handles that are read and closed in one step when a session ends.
+const HANDLES_CLOSED_PER_STEP: usize = 1_024;
 
-/// The numbers of a session's records in the state.
+/// Counts of the records that one session occupies in the state machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SessionRecords {
-    /// Open handles.
+    /// Number of the session's open handles.
     pub handles: u64,
-    /// Locked ranges.
+    /// Number of byte ranges that the session has locked.
     pub locks: u64,
-    /// Remembered replies.
+    /// Number of replies that are remembered in case the session retries a request.
     pub replies: u64,
 }
 
@@ -43,7 +45,7 @@ impl Session {
 }
 
 /// Shortens a label and removes its control characters, so that it is safe to show in a terminal.
-fn shown(label: &str) -> String {
+fn sanitize_label(label: &str) -> String {
     label[..label.floor_char_boundary(LABEL_BYTES_MAX)].replace(char::is_control, "?")
 }
 
@@ -53,15 +55,16 @@ impl Reader<'_> {
         if let Some(known) = memo.and_then(|m| m.session(id)) {
             return Ok(Some(known));
         }
-        let Some(bytes) = self.0.get(&key(SESSION, &[&be(id.0)])) else { return Ok(None) };
+        let Some(bytes) = self.0.get(&key(SESSION_TABLE, &[&be(id.0)])) else { return Ok(None) };
         let session: Session = codec::decode(&bytes).map_err(|_| corrupt("session"))?;
         if let Some(memo) = memo {
-            memo.keep_session(id, session.clone());
+            memo.cache_session(id, session.clone());
         }
         Ok(Some(session))
     }
 
-    /// Whether a session exists in the log, whatever the clock says.
+    /// Whether a session is open in the replicated state. Doesn't check whether its lease has
+    /// expired.
     pub fn session_exists(&self, id: SessionId) -> FsResult<bool> {
         Ok(self.session(id)?.is_some())
     }
@@ -71,13 +74,14 @@ impl Reader<'_> {
         Ok(self.session(id)?.map(|s| (s.client, s.label, s.holder)))
     }
 
-    /// The token of a session; `None`: the session doesn't exist, or its client has the key.
+    /// Returns the token holder that opened a session. `None`: the session doesn't exist, or its
+    /// client authenticated with the cluster key.
     pub fn holder_of(&self, id: SessionId) -> FsResult<Option<Holder>> {
         Ok(self.session(id)?.and_then(|s| s.holder))
     }
 
     pub(crate) fn all_sessions(&self) -> FsResult<Vec<(SessionId, Session)>> {
-        let all = self.scan_prefix(&[SESSION], None, SESSIONS_MAX as usize);
+        let all = self.scan_prefix(&[SESSION_TABLE], None, SESSIONS_MAX as usize);
         let session = |v: &[u8]| codec::decode(v).map_err(|_| corrupt("session"));
         all.iter().map(|(k, v)| Ok((SessionId(u64_at(k, 1)?), session(v)?))).collect()
     }
@@ -87,7 +91,8 @@ impl Reader<'_> {
         Ok(self.all_sessions()?.into_iter().map(|(id, s)| (id, s.label)).collect())
     }
 
-    /// The labels that begin with `start`, of the sessions whose clients have the cluster's key.
+    /// Returns the session labels that begin with `start`. Only sessions that authenticated with
+    /// the cluster key count.
     pub fn labels_with_key(&self, start: &str) -> FsResult<Vec<String>> {
         let all = self.all_sessions()?.into_iter().map(|(_, session)| session);
         let wanted = all.filter(|s| s.holder.is_none() && s.label.starts_with(start));
@@ -104,15 +109,16 @@ impl Reader<'_> {
         self.counter(Counter::Sessions)
     }
 
-    /// All sessions of tokens in order, each with the numbers of its records.
+    /// Returns all sessions that authenticated with a token, in id order, each with its token
+    /// holder and its counts of records.
     pub fn holders(&self) -> FsResult<Vec<(SessionId, Holder, SessionRecords)>> {
         let all = self.all_sessions()?.into_iter();
         Ok(all.filter_map(|(id, s)| Some((id, s.holder?, s.records()))).collect())
     }
 
-    /// The sessions of tokens that data nodes may serve. `None` if the node already has this
-    /// version. A session whose user has lost a right is left out at once, because ending it may
-    /// take a while (R118).
+    /// Returns the token-authenticated sessions that data nodes may serve, or `None` if the list
+    /// still has the version `have`. A session whose user has lost a right is left out at once,
+    /// because ending the session may take a while (R118).
     pub fn live_sessions(&self, have: Option<u64>) -> FsResult<Option<LiveSessions>> {
         let changes = self.counter(Counter::SessionsEnded)? + self.user_table_version()?;
         let version = self.counter(Counter::Incarnation)? << 48 ^ changes;
@@ -126,8 +132,9 @@ impl Reader<'_> {
         Ok(Some(LiveSessions { version, newest, live }))
     }
 
-    /// Whether a session has an inode open that is on its way to another metadata shard.
-    fn has_moving(&self, handles: &[u8]) -> FsResult<bool> {
+    /// Whether a session has a file open that is moving to another metadata shard. `handles` is the
+    /// key prefix of the session's handle records.
+    fn has_open_inode_in_transfer(&self, handles: &[u8]) -> FsResult<bool> {
         for (k, _) in self.scan_prefix(handles, None, usize::MAX) {
             if self.check_not_moving(InodeId(u64_at(&k, 9)?)).is_err() {
                 return Ok(true);
@@ -136,14 +143,14 @@ impl Reader<'_> {
         Ok(false)
     }
 
-    /// The remembered reply of a request; also if the reply named another metadata shard
-    /// (PROTOCOL R70).
+    /// Returns the reply that was remembered for a session's request, for a retry. A reply that
+    /// redirects the client to another metadata shard is remembered, too (PROTOCOL R70).
     pub fn remembered(
         &self,
         session: SessionId,
         sequence: Sequence,
     ) -> FsResult<Option<FsResult<OpOutcome>>> {
-        match self.0.get(&key(REPLY, &[&be(session.0), &be(sequence.0)])) {
+        match self.0.get(&key(REPLY_TABLE, &[&be(session.0), &be(sequence.0)])) {
             None => Ok(None),
             Some(b) => Ok(Some(codec::decode(&b).map_err(|_| corrupt("reply"))?)),
         }
@@ -152,9 +159,9 @@ impl Reader<'_> {
 
 impl Ctx<'_> {
     fn put_session(&mut self, id: SessionId, s: &Session) {
-        self.kv.put(&key(SESSION, &[&be(id.0)]), &codec::encode(s));
+        self.kv.put(&key(SESSION_TABLE, &[&be(id.0)]), &codec::encode(s));
         if let Some(memo) = self.kv.memo() {
-            memo.keep_session(id, s.clone());
+            memo.cache_session(id, s.clone());
         }
     }
 
@@ -170,22 +177,22 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Opens a session for a client. A retry finds the session that it opened, and so does a
-    /// process that takes the session over.
+    /// Opens a session for a client. If the client id already has a session, returns that one: the
+    /// call is a retry, or comes from a process that takes the session over.
     pub(crate) fn open_session(
         &mut self,
         client: u128,
         label: &str,
         holder: Option<Holder>,
     ) -> FsResult<SessionId> {
-        let client_key = key(CLIENT, &[&client.to_be_bytes()]);
+        let client_key = key(CLIENT_SESSION_TABLE, &[&client.to_be_bytes()]);
         if let Some(v) = self.kv.get(&client_key) {
             let id = SessionId(u64_at(&v, 0)?);
             let principal = |holder: Option<Holder>| holder.map(|h| h.principal);
             if principal(self.read().holder_of(id)?) != principal(holder) {
                 return Err(FsError::Denied("this client has a session of another token".into()));
             }
-            self.update_session(id, |s| s.label = shown(label))?;
+            self.update_session(id, |s| s.label = sanitize_label(label))?;
             return Ok(id);
         }
         if self.read().counter(Counter::ShuttingDown)? != 0 {
@@ -210,7 +217,7 @@ impl Ctx<'_> {
     ) -> FsResult<()> {
         let session = Session {
             client,
-            label: shown(label),
+            label: sanitize_label(label),
             holder,
             answered_below: Sequence(0),
             replies: 0,
@@ -219,13 +226,14 @@ impl Ctx<'_> {
             delegation_state: DelegationState::default(),
         };
         self.put_session(id, &session);
-        self.kv.put(&key(CLIENT, &[&client.to_be_bytes()]), &be(id.0));
+        self.kv.put(&key(CLIENT_SESSION_TABLE, &[&client.to_be_bytes()]), &be(id.0));
         self.kv.add(Counter::Sessions, 1)?;
         Ok(())
     }
 
-    /// Applies a client's operation exactly once. A reply that asks for a retry isn't remembered:
-    /// nothing has changed, and the retry has the same sequence.
+    /// Applies a client's operation exactly once: a repeated request gets the remembered reply. A
+    /// reply that asks for a retry isn't remembered, because nothing has changed and the retry has
+    /// the same sequence number.
     pub(crate) fn client_op(
         &mut self,
         session: SessionId,
@@ -248,8 +256,8 @@ impl Ctx<'_> {
         {
             Some(reply)
         } else if s.replies >= s.replies_max() + u64::from(sequence == s.answered_below) {
-            // The oldest request is accepted even at the limit: the client can confirm nothing
-            // before it has that reply.
+            // The session has too many remembered replies. Its oldest unanswered request is exempt
+            // from the limit, because the client can acknowledge nothing until it has that reply.
             Some(Err(crate::again(crate::why::REPLIES)))
         } else {
             None
@@ -263,7 +271,7 @@ impl Ctx<'_> {
         let reply = op(self);
         let is_final = !matches!(reply, Err(FsError::Again { .. } | FsError::ShuttingDown));
         if is_final {
-            let place = key(REPLY, &[&be(session.0), &be(sequence.0)]);
+            let place = key(REPLY_TABLE, &[&be(session.0), &be(sequence.0)]);
             self.kv.put_new(&place, &codec::encode(&reply));
         }
         if is_final || has_moved {
@@ -275,22 +283,24 @@ impl Ctx<'_> {
         reply
     }
 
-    /// Deletes remembered replies below `answered_below`. Returns how many.
+    /// Deletes a session's remembered replies with sequence numbers below `answered_below`, and
+    /// returns how many there were.
     fn forget_replies(&mut self, id: SessionId, s: &Session, answered_below: Sequence) -> u64 {
         if s.replies == 0 {
             return 0;
         }
-        let place = |sequence: Sequence| key(REPLY, &[&be(id.0), &be(sequence.0)]);
-        // Usually the last one or a few: that needs no scan.
-        let forgotten: Vec<Vec<u8>> = if answered_below.0 - s.answered_below.0 <= FORGET_SINGLY_MAX
-        {
-            let few = (s.answered_below.0..answered_below.0).map(|n| place(Sequence(n)));
-            few.filter(|k| self.kv.get(k).is_some()).collect()
-        } else {
-            let (start, end) = (place(s.answered_below), place(answered_below));
-            let page = self.kv.scan(&start, &end, REPLIES_PER_SESSION_MAX as usize + 1, false);
-            page.into_iter().map(|(k, _)| k).collect()
-        };
+        let place = |sequence: Sequence| key(REPLY_TABLE, &[&be(id.0), &be(sequence.0)]);
+        // Usually only a few replies are acknowledged at a time, and single lookups are cheaper
+        // than a scan.
+        let forgotten: Vec<Vec<u8>> =
+            if answered_below.0 - s.answered_below.0 <= REPLIES_DELETED_WITHOUT_SCAN_MAX {
+                let few = (s.answered_below.0..answered_below.0).map(|n| place(Sequence(n)));
+                few.filter(|k| self.kv.get(k).is_some()).collect()
+            } else {
+                let (start, end) = (place(s.answered_below), place(answered_below));
+                let page = self.kv.scan(&start, &end, REPLIES_PER_SESSION_MAX as usize + 1, false);
+                page.into_iter().map(|(k, _)| k).collect()
+            };
         for k in &forgotten {
             self.kv.delete(k);
         }
@@ -300,17 +310,20 @@ impl Ctx<'_> {
     pub(crate) fn end_sessions(&mut self, ids: &[SessionId]) -> FsResult<()> {
         for &id in ids {
             let Some(s) = self.read().session(id)? else { continue };
-            let prefix = key(SESSION_HANDLE, &[&be(id.0)]);
-            if self.read().any_with_prefix(&[PREPARED]) && self.read().has_moving(&prefix)? {
-                // The leader repeats the command.
+            let prefix = key(SESSION_HANDLE_TABLE, &[&be(id.0)]);
+            if self.read().any_with_prefix(&[PREPARED_TX_TABLE])
+                && self.read().has_open_inode_in_transfer(&prefix)?
+            {
+                // One of the session's open files is moving to another metadata shard. Keep the
+                // session for now; the leader repeats the command.
                 continue;
             }
             // A token's session with many handles ends in several commands, so that other clients
             // are served in between.
-            let is_step = s.holder.is_some() && s.handles as usize > END_STEP;
+            let is_step = s.holder.is_some() && s.handles as usize > HANDLES_CLOSED_PER_STEP;
             let mut written = BTreeSet::new();
             loop {
-                let page = self.read().scan_prefix(&prefix, None, END_STEP);
+                let page = self.read().scan_prefix(&prefix, None, HANDLES_CLOSED_PER_STEP);
                 if page.is_empty() {
                     break;
                 }
@@ -329,12 +342,12 @@ impl Ctx<'_> {
                 }
             }
             for inode in written {
-                self.fence(inode)?;
+                self.fence_generation(inode)?;
             }
             if is_step {
                 continue;
             }
-            let replies = key(REPLY, &[&be(id.0)]);
+            let replies = key(REPLY_TABLE, &[&be(id.0)]);
             loop {
                 let page = self.read().scan_prefix(&replies, None, 1024);
                 if page.is_empty() {
@@ -344,13 +357,14 @@ impl Ctx<'_> {
                     self.kv.delete(&k);
                 }
             }
-            for (k, _) in self.read().scan_prefix(&key(GONE_HANDLE, &[&be(id.0)]), None, usize::MAX)
+            for (k, _) in
+                self.read().scan_prefix(&key(MOVED_HANDLE_TABLE, &[&be(id.0)]), None, usize::MAX)
             {
                 self.kv.delete(&k);
             }
-            self.kv.delete(&key(CLIENT, &[&s.client.to_be_bytes()]));
-            self.kv.delete(&key(OPEN_LEASE_SESSION, &[&be(id.0)]));
-            self.kv.delete(&key(SESSION, &[&be(id.0)]));
+            self.kv.delete(&key(CLIENT_SESSION_TABLE, &[&s.client.to_be_bytes()]));
+            self.kv.delete(&key(OPEN_LEASE_SESSION_TABLE, &[&be(id.0)]));
+            self.kv.delete(&key(SESSION_TABLE, &[&be(id.0)]));
             self.kv.add(Counter::Sessions, -1)?;
             self.kv.add(Counter::SessionsEnded, s.holder.is_some().into())?;
             self.accounts().reserve(&s.delegation_state.reservation(id), &Default::default())?;
@@ -359,11 +373,13 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Ends the generation that a dead client may still write to. The seal reports its size.
-    pub(crate) fn fence(&mut self, inode: InodeId) -> FsResult<()> {
+    /// Fences the writers of a file, such as a dead client: ends the current generation, and queues
+    /// a seal for the primaries. The seal reports how far the file was written.
+    pub(crate) fn fence_generation(&mut self, inode: InodeId) -> FsResult<()> {
         let Some(mut n) = self.read().find_inode(inode)? else { return Ok(()) };
         if let Phase::Sealing(f) = &mut n.phase {
-            // The running seal ends the generation, too.
+            // A flush is already sealing this generation. The flag makes sure that a fence follows
+            // if that flush is aborted.
             f.fence = true;
             return self.save(n);
         }
@@ -375,18 +391,19 @@ impl Ctx<'_> {
         n.generation = generation.next();
         let alloc_limit = n.alloc_limit;
         self.save(n)?;
-        self.notify(Notice::Fence { inode, generation, alloc_limit })
+        self.queue_primary_notice(Notice::Fence { inode, generation, alloc_limit })
     }
 
-    /// Takes the results of fences: the sizes that the dead clients wrote.
-    pub(crate) fn fenced(&mut self, seals: &[SealedInode]) -> FsResult<()> {
+    /// Applies the seal reports of fenced files: grows each file to the end offset that its fenced
+    /// writers have reached.
+    pub(crate) fn apply_fence_results(&mut self, seals: &[SealedInode]) -> FsResult<()> {
         for s in seals {
             let Some(mut n) = self.read().find_inode(s.inode)? else { continue };
             let before = n.size;
-            n.merge_end(s.generation, s.high_water);
+            n.merge_end_offset(s.generation, s.high_water);
             if n.size != before {
                 n.mtime = self.now;
-                n.changed(self.now);
+                n.record_attr_change(self.now);
             }
             let pins_go = match &n.phase {
                 Phase::Sealing(f) | Phase::Flushing(f) => f.generation > s.generation,
@@ -395,7 +412,7 @@ impl Ctx<'_> {
             let alloc_limit = n.alloc_limit;
             self.save(n)?;
             if pins_go && s.generation > Generation(0) {
-                self.notify(Notice::FlushAborted {
+                self.queue_primary_notice(Notice::FlushAborted {
                     inode: s.inode,
                     generation: s.generation,
                     alloc_limit,

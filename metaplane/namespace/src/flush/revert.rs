@@ -3,7 +3,7 @@
 //! next comparison with the bucket shows each object under its key again.
 
 use crate::Reader;
-use crate::bucket::key_state::Expected;
+use crate::bucket::key_state::ExpectedObject;
 use crate::state::dirtiness::Phase;
 use crate::state::inode::Inode;
 use crate::state::tables::Ctx;
@@ -11,16 +11,17 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::flush::Adopt;
 use ebb_metaplane_protocol::{FsResult, Time};
 
-/// The change of a dirty inode, as far as it matters for a flush that has failed.
+/// Describes the unflushed change of a dirty inode, for reporting or reverting a flush that keeps
+/// failing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change {
     /// When the inode became dirty.
     pub since: Time,
-    /// When it last changed.
+    /// When the inode last changed.
     pub ctime: Time,
-    /// The key of its path.
+    /// The S3 key of the inode's current path, if it has one.
     pub key: Option<String>,
-    /// Whether S3 has all its bytes, so that `Revert` loses none.
+    /// Whether S3 already has all the file's bytes, so that the command `Revert` loses no data.
     pub can_revert: bool,
 }
 
@@ -31,7 +32,7 @@ fn can_revert(n: &Inode) -> bool {
 }
 
 impl Reader<'_> {
-    /// The change of an inode. `None`: it is clean, or gone.
+    /// Describes an inode's unflushed change. `None`: the inode is clean, or doesn't exist.
     pub fn change_of(&self, inode: InodeId) -> FsResult<Option<Change>> {
         let Some(n) = self.find_inode(inode)?.filter(|n| n.phase != Phase::Clean) else {
             return Ok(None);
@@ -44,7 +45,7 @@ impl Reader<'_> {
 impl Ctx<'_> {
     pub(crate) fn revert(&mut self, inodes: &[InodeId], deletes: &[String]) -> FsResult<()> {
         inodes.iter().try_for_each(|inode| self.revert_change(*inode))?;
-        deletes.iter().try_for_each(|s3_key| self.leave_object(s3_key))
+        deletes.iter().try_for_each(|s3_key| self.forget_unowned_object(s3_key))
     }
 
     fn revert_change(&mut self, inode: InodeId) -> FsResult<()> {
@@ -55,31 +56,43 @@ impl Ctx<'_> {
         let wanted = self.read().target_key(&n)?;
         let old = n.layout.backing.clone();
         if n.is_dir() {
-            // The directory stays for its files, without a marker of its own.
+            // Keep the directory, because it may contain files. Only give up its marker object, if
+            // that is at an old key.
             let left = old.as_ref().filter(|b| Some(&b.key) != wanted.as_ref());
             if let Some(left) = left {
-                self.disown(&left.key, inode)?;
+                self.clear_key_owner(&left.key, inode)?;
                 n.layout.backing = None;
             }
             n.stored_meta = n.meta_version;
             n.phase = Phase::Clean;
             self.save(n)?;
         } else {
-            // As if another program had removed the object: the name goes, and no delete follows.
+            // Handle the file as if another program had deleted its object: the name is removed,
+            // and no delete is sent to S3.
             let old_etag = old.as_ref().map(|b| b.etag.clone());
-            self.adopt(&Adopt { inode, lineage: n.layout.lineage, old_etag, object: None })?;
+            self.apply_outside_change(&Adopt {
+                inode,
+                lineage: n.layout.lineage,
+                old_etag,
+                object: None,
+            })?;
         }
-        // A file that the rename has replaced still has its object, too.
-        wanted.into_iter().chain(old.map(|b| b.key)).try_for_each(|key| self.leave_object(&key))
+        // Also cancel the delete at the new key: a file that the rename has replaced still has its
+        // object there.
+        wanted
+            .into_iter()
+            .chain(old.map(|b| b.key))
+            .try_for_each(|key| self.forget_unowned_object(&key))
     }
 
-    /// Forgets that the object at a key is ours, unless an inode owns it.
-    fn leave_object(&mut self, s3_key: &str) -> FsResult<()> {
+    /// Forgets that this cluster wrote the object at an S3 key, and cancels its delete. Does
+    /// nothing if an inode owns the object, or a request is in flight.
+    fn forget_unowned_object(&mut self, s3_key: &str) -> FsResult<()> {
         let Some(mut state) = self.read().key_state(s3_key)? else { return Ok(()) };
         if state.attempt.is_some() || self.read().owner_of(s3_key)?.is_some() {
             return Ok(());
         }
-        (state.expected, state.delete) = (Expected::Absent, false);
+        (state.expected, state.delete) = (ExpectedObject::Absent, false);
         self.put_key(s3_key, &state)
     }
 }

@@ -12,21 +12,21 @@
 //! 3. *Finish*, in the old shard: deletes what moved, and notes where it went. If the transaction
 //!    was not committed, unlocks it.
 //!
-//! If the old shard gets no result, it asks for it ([`Ctx::decide`]). A transaction that isn't
-//! committed by then never will be.
+//! If the old shard gets no result, it asks for it ([`Ctx::decide_transaction`]). A rename that
+//! isn't committed by then never will be.
 //!
 //! Objects stay where they are until they are stored under the new name. The old shard keeps the
 //! key (R63), and deletes the object after a message ([`OutboxMessage`]). Messages are sent until
 //! they are taken, and each is taken once.
 
 use crate::Reader;
-use crate::bucket::key_state::{Expected, KeyState};
+use crate::bucket::key_state::{ExpectedObject, KeyState};
 use crate::clients::lock::LockedRange;
 use crate::flush::walks::Walk;
 use crate::nodes::map::refused;
 use crate::state::client_records::Handle;
 use crate::state::counters::Counter;
-use crate::state::inode::{Inode, Loaded};
+use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::*;
 use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{Backing, HandleId, InodeId, MapVersion, SessionId, codec};
@@ -40,39 +40,40 @@ use ebb_metaplane_protocol::{FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Maximum number of inodes in one transaction, and size of its payload, which is one log entry.
-/// Larger moves return EXDEV.
-const INODES_MAX: usize = 10_000;
+/// Maximum number of inodes that one rename moves to another metadata shard. The next constant
+/// limits their encoded size, as they travel in one log entry. Larger renames get EXDEV.
+const MOVED_INODES_MAX: usize = 10_000;
 const PAYLOAD_BYTES_MAX: usize = 2 << 20;
-/// If the moving files have more inline data than this, they are flushed first.
-const INLINE_BYTES_MAX: u64 = 256 << 10;
+/// Maximum bytes of inline data in a rename between metadata shards. With more, the files are
+/// flushed to S3 first.
+const MOVED_INLINE_BYTES_MAX: u64 = 256 << 10;
 
-/// The owner of an object here whose inode was loaded from a dump into another shard.
-pub(crate) const LOADED: InodeId = InodeId(0);
+/// Placeholder owner of an S3 object whose inode was loaded from a dump into another shard.
+pub(crate) const OWNER_IN_OTHER_SHARD: InodeId = InodeId(0);
 
-/// A prepared transaction.
+/// A rename to another metadata shard that is prepared here (phase one of a two-phase commit).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Prepared {
-    /// The shard that commits it.
+    /// The metadata shard of the new name, which commits the rename.
     pub to: u8,
     /// The inode that moves, with all that is below it.
     pub(crate) root: InodeId,
-    /// When it was prepared.
+    /// When the rename was prepared.
     pub since: Time,
 }
 
-/// Where an inode came from.
+/// The history of an inode that has moved here from another metadata shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Provenance {
-    /// Shards that know where the inode went.
+    /// The metadata shards that had the inode before, and redirect requests for it.
     pub(crate) known_to: Vec<u8>,
     /// The inode's object, if it is at a key of another shard.
-    pub(crate) object: Option<Remote>,
+    pub(crate) object: Option<ObjectInOtherShard>,
 }
 
-/// An object at a key of another shard.
+/// An inode's S3 object at a key that another metadata shard is responsible for.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct Remote {
+pub(crate) struct ObjectInOtherShard {
     key: String,
     /// The inode that owns the object in that shard.
     known_as: InodeId,
@@ -80,7 +81,7 @@ pub(crate) struct Remote {
     tx: u128,
 }
 
-impl Remote {
+impl ObjectInOtherShard {
     fn released(self) -> Fact {
         Fact::Released { key: self.key, inode: self.known_as, tx: self.tx }
     }
@@ -96,12 +97,12 @@ struct MovedInode {
     origin: Provenance,
 }
 
-/// The payload of a transaction: inodes (directories first), and sessions with handles.
+/// The data of a rename between shards: inodes (directories first), and sessions with handles.
 #[derive(Clone, Debug, Archive, Serialize, Deserialize)]
 struct Payload {
     from: u8,
-    /// The map when writers got their grants. With an older map, a flush would seal at the wrong
-    /// nodes (R67).
+    /// The old shard's cluster map version. With an older map, the new shard's flushes would seal
+    /// at the wrong data nodes (R67).
     map: MapVersion,
     inodes: Vec<MovedInode>,
     sessions: Vec<(SessionId, u128, String, Option<Holder>)>,
@@ -110,14 +111,14 @@ struct Payload {
 impl Reader<'_> {
     /// A transaction that was prepared here and hasn't ended.
     pub(crate) fn prepared(&self, tx: u128) -> FsResult<Option<Prepared>> {
-        let record = self.0.get(&key(PREPARED, &[&tx.to_be_bytes()]));
+        let record = self.0.get(&key(PREPARED_TX_TABLE, &[&tx.to_be_bytes()]));
         record.map(|v| codec::decode(&v).map_err(|_| corrupt("transaction"))).transpose()
     }
 
-    /// Transactions that were prepared at `since` or before, at most `limit`.
+    /// Returns up to `limit` unfinished renames to other shards, prepared at `since` or before.
     pub fn undecided(&self, since: Time, limit: usize) -> FsResult<Vec<(u128, Prepared)>> {
         let mut found = Vec::new();
-        for (k, v) in self.scan_prefix(&[PREPARED], None, usize::MAX) {
+        for (k, v) in self.scan_prefix(&[PREPARED_TX_TABLE], None, usize::MAX) {
             let p: Prepared = codec::decode(&v).map_err(|_| corrupt("transaction"))?;
             if p.since <= since && found.len() < limit {
                 found.push((u128_at(&k, 1)?, p));
@@ -128,8 +129,8 @@ impl Reader<'_> {
 
     /// The error for removing a directory with entries. If all entries are moving to other shards,
     /// it is `Again`, because the directory may become empty.
-    pub(crate) fn not_empty(&self, dir: InodeId) -> FsResult<FsError> {
-        if self.any_with_prefix(&[PREPARED]) {
+    pub(crate) fn dir_not_empty_error(&self, dir: InodeId) -> FsResult<FsError> {
+        if self.any_with_prefix(&[PREPARED_TX_TABLE]) {
             let mut after = Vec::new();
             loop {
                 let page = self.entries_held(dir, &after, 100)?;
@@ -148,11 +149,11 @@ impl Reader<'_> {
 
     /// Fails with `Elsewhere` if another shard is responsible for a name.
     pub fn has_place(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
-        self.check_here(dir, name)?;
+        self.check_name_in_this_shard(dir, name)?;
         self.inode(dir).map(drop)
     }
 
-    /// Inodes of a subtree, itself included, whose attributes must still be read from S3.
+    /// Returns a subtree's inodes, its top included, whose attributes must still be read from S3.
     pub fn attributes_due(&self, inode: InodeId) -> FsResult<Vec<InodeId>> {
         let mut due = Vec::new();
         for id in self.subtree(&*self.inode(inode)?)? {
@@ -170,20 +171,20 @@ impl Reader<'_> {
         Ok(files)
     }
 
-    /// Transactions that were committed here, each with the shard that may not know it yet.
+    /// Returns renames committed here, each with its source shard, which may not know the result.
     pub fn committed(&self, limit: usize) -> FsResult<Vec<(u128, u8)>> {
-        let all = self.scan_prefix(&[COMMITTED], None, limit);
+        let all = self.scan_prefix(&[COMMITTED_TX_TABLE], None, limit);
         all.iter().map(|(k, v)| Ok((u128_at(k, 1)?, v.first().copied().unwrap_or(0)))).collect()
     }
 
-    /// The shard that an inode of this one moved to.
-    pub(crate) fn gone_to(&self, inode: InodeId) -> Option<u8> {
-        self.0.get(&key(GONE, &[&be(inode.0)]))?.first().copied()
+    /// Returns the metadata shard to which an inode has moved from this shard, if any.
+    pub(crate) fn shard_inode_moved_to(&self, inode: InodeId) -> Option<u8> {
+        self.0.get(&key(MOVED_INODE_TABLE, &[&be(inode.0)]))?.first().copied()
     }
 
     /// The shard that a handle's file moved to.
-    pub(crate) fn handle_gone_to(&self, session: SessionId, handle: HandleId) -> Option<u8> {
-        self.0.get(&key(GONE_HANDLE, &[&be(session.0), &be(handle.0)]))?.first().copied()
+    pub(crate) fn shard_handle_moved_to(&self, session: SessionId, handle: HandleId) -> Option<u8> {
+        self.0.get(&key(MOVED_HANDLE_TABLE, &[&be(session.0), &be(handle.0)]))?.first().copied()
     }
 
     /// Refuses a handle whose file has moved to another shard. Returns `Again` while the file is
@@ -193,7 +194,7 @@ impl Reader<'_> {
         if !shard.has_others() {
             return Ok(());
         }
-        match self.handle_gone_to(session, handle) {
+        match self.shard_handle_moved_to(session, handle) {
             Some(to) => Err(shard.elsewhere(to)),
             None => self.check_handle_not_moving(session, handle),
         }
@@ -219,16 +220,16 @@ impl Reader<'_> {
         }
     }
 
-    /// The transaction that moved a key's owner away; 0: none.
+    /// Returns the transaction that moved an S3 key's owning inode to another shard; 0: none.
     fn departure_transaction(&self, s3_key: &str) -> FsResult<u128> {
-        match self.0.get(&key(OWNER, &[s3_key.as_bytes()])) {
+        match self.0.get(&key(KEY_OWNER_TABLE, &[s3_key.as_bytes()])) {
             Some(v) if v.len() > 8 => u128_at(&v, 8),
             _ => Ok(0),
         }
     }
 
     pub(crate) fn provenance(&self, inode: InodeId) -> FsResult<Option<Provenance>> {
-        let record = self.0.get(&key(PROVENANCE, &[&be(inode.0)]));
+        let record = self.0.get(&key(PROVENANCE_TABLE, &[&be(inode.0)]));
         record.map(|v| codec::decode(&v).map_err(|_| corrupt("provenance"))).transpose()
     }
 
@@ -240,7 +241,7 @@ impl Reader<'_> {
         Ok(self.provenance(inode)?.unwrap_or_default().known_to)
     }
 
-    /// The directories that move with a name.
+    /// Returns all directories of the subtree at a name, which a rename of that name would move.
     pub fn directories_at(&self, dir: InodeId, name: &[u8]) -> FsResult<Vec<InodeId>> {
         let mut dirs = Vec::new();
         if let Some(root) = self.holder(dir, name)?
@@ -262,17 +263,17 @@ impl Reader<'_> {
 
     /// Messages in the outbox, oldest first.
     pub fn messages(&self, limit: usize) -> FsResult<Vec<OutboxMessage>> {
-        let all = self.scan_prefix(&[OUTBOX], None, limit);
+        let all = self.scan_prefix(&[OUTBOX_TABLE], None, limit);
         all.iter().map(|(_, v)| codec::decode(v).map_err(|_| corrupt("message"))).collect()
     }
 
-    /// Number of the last message to another shard.
+    /// Returns the serial number of the last message queued for another metadata shard.
     pub fn last_message(&self) -> FsResult<u64> {
         self.counter(Counter::NextMessage)
     }
 
-    /// Keys of other shards whose objects aren't needed any more, according to messages up to
-    /// `last` that aren't taken yet.
+    /// Returns the S3 keys whose objects other metadata shards must still delete, according to the
+    /// undelivered messages with serial numbers up to `last`.
     pub fn released_elsewhere(&self, last: u64) -> FsResult<Vec<String>> {
         let untaken = self.messages(usize::MAX)?.into_iter().filter(|m| m.number <= last);
         Ok(untaken.filter_map(|m| m.fact.released().map(str::to_owned)).collect())
@@ -285,28 +286,30 @@ impl Reader<'_> {
 
     /// Whether any prepared transaction hasn't ended.
     pub fn has_prepared(&self) -> bool {
-        self.any_with_prefix(&[PREPARED])
+        self.any_with_prefix(&[PREPARED_TX_TABLE])
     }
 
-    /// Whether the leader has transactions or messages to work on.
+    /// Whether the leader has unfinished renames between metadata shards, or undelivered messages.
     pub fn has_transfers(&self) -> bool {
-        [PREPARED, COMMITTED, OUTBOX].iter().any(|table| self.any_with_prefix(&[*table]))
+        [PREPARED_TX_TABLE, COMMITTED_TX_TABLE, OUTBOX_TABLE]
+            .iter()
+            .any(|table| self.any_with_prefix(&[*table]))
     }
 
-    /// An inode and all that is below it, directories before their entries.
+    /// Returns an inode and all inodes below it, directories first. EXDEV if there are too many.
     fn subtree(&self, root: &Inode) -> FsResult<Vec<InodeId>> {
         let mut all = vec![root.id];
         if root.is_dir() {
-            all.extend(self.walk_on(&mut Walk::below(root.id), INODES_MAX)?);
+            all.extend(self.continue_walk(&mut Walk::below(root.id), MOVED_INODES_MAX)?);
         }
-        match all.len() <= INODES_MAX {
+        match all.len() <= MOVED_INODES_MAX {
             true => Ok(all),
             false => Err(FsError::CrossDevice),
         }
     }
 
-    /// The payload of a prepared transaction. `Again` until data nodes have got all notices about
-    /// its inodes, because only one leader at a time may send these.
+    /// Encodes the inodes of a prepared rename for the new shard. Returns `Again` while messages
+    /// about them are queued for data nodes, because only one leader at a time may send those.
     pub fn payload(&self, tx: u128) -> FsResult<Vec<u8>> {
         // The transaction was aborted meanwhile; the rename begins again.
         let gone = || crate::again(crate::why::MOVING);
@@ -333,11 +336,13 @@ impl Reader<'_> {
             }
             let mut origin = self.provenance(id)?.unwrap_or_default();
             if origin.object.is_none() {
-                let remote = |b: &Backing| Remote { key: b.key.clone(), known_as: id, tx };
+                let remote =
+                    |b: &Backing| ObjectInOtherShard { key: b.key.clone(), known_as: id, tx };
                 origin.object = n.layout.backing.as_ref().map(remote);
             }
             let mut handles = Vec::new();
-            for (k, v) in self.scan_prefix(&key(OPEN, &[&be(id.0)]), None, usize::MAX) {
+            for (k, v) in self.scan_prefix(&key(INODE_HANDLE_TABLE, &[&be(id.0)]), None, usize::MAX)
+            {
                 let (handle, session) = (HandleId(u64_at(&k, 9)?), SessionId(u64_at(&v, 0)?));
                 handles.extend(self.handle(session, handle)?.map(|h| (handle, h)));
                 if payload.sessions.iter().all(|(s, ..)| *s != session)
@@ -361,19 +366,20 @@ fn u128_at(bytes: &[u8], at: usize) -> FsResult<u128> {
 }
 
 impl Ctx<'_> {
-    /// Prepares the move of a name to another shard, and locks what moves.
+    /// Prepares a rename to another metadata shard: marks the subtree's inodes as moving, so that
+    /// no client can use them.
     pub(crate) fn prepare(&mut self, p: &Prepare) -> FsResult<OpOutcome> {
         if let Some(prepared) = self.read().prepared(p.tx)? {
-            // Reads the inode, so that this reply waits for the same recalls as the first reply
-            // (R69).
+            // This is a retry. Reading the inode makes its reply wait for the same cache recalls as
+            // the first reply (R69).
             self.read().find_inode(prepared.root)?;
             return Ok(OpOutcome::Done);
         }
         self.read().refuse_in_shutdown()?;
-        self.read().check_here(p.parent, &p.name)?;
+        self.read().check_name_in_this_shard(p.parent, &p.name)?;
         let dir = self.read().dir_inode(p.parent)?;
         self.read().check_names(&dir, SessionId(0))?;
-        let root = self.read().existing_holder(p.parent, &p.name)?;
+        let root = self.read().existing_name_owner(p.parent, &p.name)?;
         self.read().check_outside_volumes(&dir, &p.name)?;
         if root.dir.as_ref().is_some_and(|d| d.incomplete > 0) {
             return Err(crate::again(crate::why::LISTING));
@@ -397,7 +403,7 @@ impl Ctx<'_> {
             }
             self.read().check_undelegated(&n)?;
         }
-        if inline_bytes > INLINE_BYTES_MAX {
+        if inline_bytes > MOVED_INLINE_BYTES_MAX {
             return Err(crate::again(crate::why::INLINE_DATA));
         }
         // R69: clients must remove the inodes and the name from their caches before the other shard
@@ -408,7 +414,7 @@ impl Ctx<'_> {
             self.set_moving(id, true)?;
         }
         let prepared = Prepared { to: p.to, root: root.id, since: self.now };
-        self.kv.put(&key(PREPARED, &[&p.tx.to_be_bytes()]), &codec::encode(&prepared));
+        self.kv.put(&key(PREPARED_TX_TABLE, &[&p.tx.to_be_bytes()]), &codec::encode(&prepared));
         Ok(OpOutcome::Done)
     }
 
@@ -422,10 +428,10 @@ impl Ctx<'_> {
         }
     }
 
-    /// Ends a transaction that was prepared here.
-    pub(crate) fn finish(&mut self, tx: u128, committed: bool) -> FsResult<()> {
+    /// Ends a rename that was prepared here: deletes the moved inodes, or unlocks them on an abort.
+    pub(crate) fn finish_transaction(&mut self, tx: u128, committed: bool) -> FsResult<()> {
         let Some(p) = self.read().prepared(tx)? else { return Ok(()) };
-        self.kv.delete(&key(PREPARED, &[&tx.to_be_bytes()]));
+        self.kv.delete(&key(PREPARED_TX_TABLE, &[&tx.to_be_bytes()]));
         let Some(root) = self.read().find_inode(p.root)? else { return Ok(()) };
         let all = self.read().subtree(&root)?;
         if !committed {
@@ -438,27 +444,29 @@ impl Ctx<'_> {
             named.extend(n.map(|n| self.read().target_key(&n)).transpose()?.flatten());
         }
         for id in all.into_iter().rev() {
-            self.forget_moved(id, p.to, tx)?;
+            self.delete_moved_inode(id, p.to, tx)?;
         }
         self.touch_dir(parent, -i32::from(is_dir))?;
-        named.iter().try_for_each(|s3_key| self.reconsider(s3_key))
+        named.iter().try_for_each(|s3_key| self.update_delete_decision(s3_key))
     }
 
     /// Deletes an inode that has moved to another shard. Remembers that shard, and keeps the
     /// inode's object.
-    fn forget_moved(&mut self, id: InodeId, to: u8, tx: u128) -> FsResult<()> {
+    fn delete_moved_inode(&mut self, id: InodeId, to: u8, tx: u128) -> FsResult<()> {
         let Some(n) = self.read().find_inode(id)? else { return Ok(()) };
-        for (k, v) in self.read().scan_prefix(&key(OPEN, &[&be(id.0)]), None, usize::MAX) {
+        for (k, v) in
+            self.read().scan_prefix(&key(INODE_HANDLE_TABLE, &[&be(id.0)]), None, usize::MAX)
+        {
             let (handle, session) = (HandleId(u64_at(&k, 9)?), SessionId(u64_at(&v, 0)?));
-            self.kv.delete(&key(HANDLE, &[&be(handle.0)]));
-            self.kv.delete(&key(SESSION_HANDLE, &[&be(session.0), &be(id.0), &be(handle.0)]));
-            self.kv.delete(&key(SESSION_LOCK, &[&be(session.0), &be(id.0)]));
+            self.kv.delete(&key(HANDLE_TABLE, &[&be(handle.0)]));
+            self.kv.delete(&key(SESSION_HANDLE_TABLE, &[&be(session.0), &be(id.0), &be(handle.0)]));
+            self.kv.delete(&key(SESSION_LOCK_TABLE, &[&be(session.0), &be(id.0)]));
             self.kv.delete(&k);
-            self.kv.put(&key(GONE_HANDLE, &[&be(session.0), &be(handle.0)]), &[to]);
+            self.kv.put(&key(MOVED_HANDLE_TABLE, &[&be(session.0), &be(handle.0)]), &[to]);
             self.update_session(session, |s| s.handles = s.handles.saturating_sub(1))?;
         }
         self.put_locks(id, &[])?;
-        // Must come before the record with the etag is deleted.
+        // Read the S3 key's state before deleting the inode, whose record has the expected etag.
         let owned = n.layout.backing.as_ref().map(|b| b.key.clone());
         let mut state = None;
         if let Some(at) = owned
@@ -467,23 +475,26 @@ impl Ctx<'_> {
             state = Some((self.read().key_state_or_owner(&at)?, at));
         }
         self.delete_entry(n.parent, &n.name);
-        self.kv.delete(&key(PROVENANCE, &[&be(id.0)]));
-        self.erase(n)?;
+        self.kv.delete(&key(PROVENANCE_TABLE, &[&be(id.0)]));
+        self.delete_inode_records(n)?;
         if let Some((state, at)) = state {
             self.put_key(&at, &state)?;
-            self.kv
-                .put(&key(OWNER, &[at.as_bytes()]), &[&be(id.0)[..], &tx.to_be_bytes()].concat());
+            self.kv.put(
+                &key(KEY_OWNER_TABLE, &[at.as_bytes()]),
+                &[&be(id.0)[..], &tx.to_be_bytes()].concat(),
+            );
         }
-        self.kv.put(&key(GONE, &[&be(id.0)]), &[to]);
+        self.kv.put(&key(MOVED_INODE_TABLE, &[&be(id.0)]), &[to]);
         Ok(())
     }
 
     /// Returns whether a transaction was committed here, for the shard that prepared it. `false`:
     /// it never will be.
-    pub(crate) fn decide(&mut self, tx: u128) -> bool {
-        let committed = self.kv.get(&key(COMMITTED, &[&tx.to_be_bytes()])).is_some();
+    pub(crate) fn decide_transaction(&mut self, tx: u128) -> bool {
+        let committed = self.kv.get(&key(COMMITTED_TX_TABLE, &[&tx.to_be_bytes()])).is_some();
         if !committed {
-            // Aborts all transactions that began before this command. The others begin again.
+            // Make the answer final: refuse to commit any rename that began before this command.
+            // Unrelated renames that this hits are retried.
             self.kv.set_counter(Counter::OldestTransaction, self.sequence);
         }
         committed
@@ -491,7 +502,7 @@ impl Ctx<'_> {
 
     /// Forgets committed transactions, after the shards that prepared them have the result.
     pub(crate) fn forget_committed(&mut self, txs: &[u128]) {
-        txs.iter().for_each(|tx| self.kv.delete(&key(COMMITTED, &[&tx.to_be_bytes()])));
+        txs.iter().for_each(|tx| self.kv.delete(&key(COMMITTED_TX_TABLE, &[&tx.to_be_bytes()])));
     }
 
     /// Commits a rename that another shard prepared.
@@ -515,7 +526,7 @@ impl Ctx<'_> {
             return Err(crate::again(crate::why::MOVING));
         }
         self.read().refuse_in_shutdown()?;
-        self.read().check_place(dir, name)?;
+        self.read().check_name_usable_here(dir, name)?;
         let parent = self.read().dir_inode(dir)?;
         if parent.nlink == 0 {
             return Err(FsError::NotFound);
@@ -532,12 +543,12 @@ impl Ctx<'_> {
             None => None,
         };
         if let Some(t) = &target {
-            self.read().check_replaced(session, first.inode.is_dir(), t)?;
+            self.read().check_rename_target(session, first.inode.is_dir(), t)?;
         }
         for t in &payload.inodes {
             if self.read().find_inode(t.inode.id)?.is_some() {
-                // The inode has just left this shard, and the end of that move would delete it
-                // again.
+                // The inode has just left this shard. Wait until that rename is finished, which
+                // would otherwise delete the inode again.
                 return Err(crate::again(crate::why::MOVING));
             }
         }
@@ -550,7 +561,7 @@ impl Ctx<'_> {
             let place = if t.inode.id == root { Some(to) } else { None };
             self.install_moved_inode(payload.from, t, place, &payload.sessions)?;
         }
-        self.note_depth(dir, name.len() + below)?;
+        self.raise_max_key_length(dir, name.len() + below)?;
         self.touch_dir(dir, i32::from(is_dir))?;
         if let Some(t) = target {
             self.drop_name(t.id, Some(&new_key))?;
@@ -558,8 +569,8 @@ impl Ctx<'_> {
                 self.update(dir, |d| d.nlink = d.nlink.saturating_sub(1))?;
             }
         }
-        self.reconsider(&new_key)?;
-        self.kv.put(&key(COMMITTED, &[&tx.to_be_bytes()]), &[payload.from]);
+        self.update_delete_decision(&new_key)?;
+        self.kv.put(&key(COMMITTED_TX_TABLE, &[&tx.to_be_bytes()]), &[payload.from]);
         self.kv.next(Counter::Renames)?;
         Ok(OpOutcome::Done)
     }
@@ -579,20 +590,20 @@ impl Ctx<'_> {
         n.set_has_xattrs(false);
         if let Some(Place { dir, name }) = place {
             (n.parent, n.name) = (dir, name.to_vec());
-            n.touch(self.now);
+            n.advance_ctime(self.now);
         }
         if n.is_file() {
-            // The link tag of a found file is only useful in the old shard.
+            // Drop the link tag of a file imported from S3: only the old shard can look it up.
             n.target.clear();
         }
         n.mark_dirty(self.now);
         self.put_xattrs(&mut n, &t.xattrs);
         self.put_inline_data(id, &std::mem::take(&mut n.layout.inline_data));
         self.put_entry(n.parent, &n.name, id);
-        // The inode's data on nodes may be older than any cut-off, so it is saved with sequence 0
-        // (R24).
+        // Save with sequence number 0, so that the file's dirty data counts as older than the loss
+        // of any data node (R24).
         let sequence = std::mem::take(&mut self.sequence);
-        let saved = self.save(Loaded::created(n));
+        let saved = self.save(LoadedInode::created(n));
         self.sequence = sequence;
         saved?;
 
@@ -602,15 +613,16 @@ impl Ctx<'_> {
             origin.known_to.push(from);
         }
         if origin.object.as_ref().is_some_and(|o| of_key(&o.key, own.count) == own.own) {
-            // The inode came back, and its object never left.
+            // The inode has returned to the shard of its object's key, so the object is local
+            // again.
             origin.object = None;
         }
-        self.kv.put(&key(PROVENANCE, &[&be(id.0)]), &codec::encode(&origin));
-        self.kv.delete(&key(GONE, &[&be(id.0)]));
+        self.kv.put(&key(PROVENANCE_TABLE, &[&be(id.0)]), &codec::encode(&origin));
+        self.kv.delete(&key(MOVED_INODE_TABLE, &[&be(id.0)]));
 
         let mut writers_ended = false;
         for (handle, h) in t.handles {
-            self.kv.delete(&key(GONE_HANDLE, &[&be(h.session.0), &be(handle.0)]));
+            self.kv.delete(&key(MOVED_HANDLE_TABLE, &[&be(h.session.0), &be(handle.0)]));
             if !self.read().session_exists(h.session)? {
                 let known = sessions.iter().find(|(session, ..)| *session == h.session);
                 match known.filter(|_| !own.is_first()) {
@@ -624,99 +636,117 @@ impl Ctx<'_> {
                 }
             }
             self.put_handle(handle, &h);
-            self.kv.put(&key(OPEN, &[&be(id.0), &be(handle.0)]), &be(h.session.0));
+            self.kv.put(&key(INODE_HANDLE_TABLE, &[&be(id.0), &be(handle.0)]), &be(h.session.0));
             self.update_session(h.session, |s| s.handles += 1)?;
         }
         let locks: Vec<LockedRange> =
             t.locks.into_iter().filter(|l| self.read().session_has_open(l.session, id)).collect();
         for lock in &locks {
-            self.kv.put(&key(SESSION_LOCK, &[&be(lock.session.0), &be(id.0)]), &[]);
+            self.kv.put(&key(SESSION_LOCK_TABLE, &[&be(lock.session.0), &be(id.0)]), &[]);
         }
         self.put_locks(id, &locks)?;
-        if writers_ended { self.fence(id) } else { Ok(()) }
+        if writers_ended { self.fence_generation(id) } else { Ok(()) }
     }
 
-    /// Releases an object at a key of another shard, which then deletes it.
-    pub(crate) fn release_elsewhere(&mut self, s3_key: &str, inode: InodeId) -> FsResult<()> {
+    /// Tells another metadata shard to delete an inode's old S3 object, if the key is that shard's.
+    pub(crate) fn release_object_in_other_shard(
+        &mut self,
+        s3_key: &str,
+        inode: InodeId,
+    ) -> FsResult<()> {
         let shard = self.read().shard()?;
         if !shard.has_others() {
             return Ok(());
         }
         let Some(mut origin) = self.read().provenance(inode)? else { return Ok(()) };
         let Some(object) = origin.object.take_if(|o| o.key == s3_key) else { return Ok(()) };
-        self.kv.put(&key(PROVENANCE, &[&be(inode.0)]), &codec::encode(&origin));
+        self.kv.put(&key(PROVENANCE_TABLE, &[&be(inode.0)]), &codec::encode(&origin));
         self.send(of_key(&object.key, shard.count), object.released())
     }
 
-    /// Takes an object at another shard's key from an inode that is given up.
-    pub(crate) fn take_object_elsewhere(&mut self, inode: InodeId) -> FsResult<Option<Remote>> {
+    /// Detaches and returns the S3 object that an abandoned inode has at another shard's key.
+    pub(crate) fn take_object_in_other_shard(
+        &mut self,
+        inode: InodeId,
+    ) -> FsResult<Option<ObjectInOtherShard>> {
         let Some(mut provenance) = self.read().provenance(inode)? else { return Ok(None) };
         let object = provenance.object.take();
-        self.kv.put(&key(PROVENANCE, &[&be(inode.0)]), &codec::encode(&provenance));
+        self.kv.put(&key(PROVENANCE_TABLE, &[&be(inode.0)]), &codec::encode(&provenance));
         Ok(object)
     }
 
-    /// Gives the object from [`Self::take_object_elsewhere`] to another inode, or releases it.
-    pub(crate) fn inherit_object(&mut self, inode: InodeId, object: Remote) -> FsResult<()> {
+    /// Attaches the result of [`Self::take_object_in_other_shard`] to the replacement inode. If
+    /// that inode doesn't use the object, tells the other shard to delete it.
+    pub(crate) fn inherit_object(
+        &mut self,
+        inode: InodeId,
+        object: ObjectInOtherShard,
+    ) -> FsResult<()> {
         let n = self.read().inode(inode)?;
         if n.layout.backing.as_ref().is_none_or(|b| b.key != object.key) {
             let to = of_key(&object.key, self.read().shard()?.count);
             return self.send(to, object.released());
         }
-        self.kv.delete(&key(OWNER, &[object.key.as_bytes()]));
+        self.kv.delete(&key(KEY_OWNER_TABLE, &[object.key.as_bytes()]));
         let provenance = Provenance { known_to: Vec::new(), object: Some(object) };
-        self.kv.put(&key(PROVENANCE, &[&be(inode.0)]), &codec::encode(&provenance));
+        self.kv.put(&key(PROVENANCE_TABLE, &[&be(inode.0)]), &codec::encode(&provenance));
         Ok(())
     }
 
-    /// Notes the object of a loaded inode: its own, or one at another shard's key, which that shard
-    /// deletes when the inode is stored.
+    /// Records which S3 object an inode from a dump owns. If the key belongs to another metadata
+    /// shard, that shard deletes the object after the inode's next upload.
     pub(crate) fn load_object(&mut self, s3_key: &str, inode: InodeId) -> FsResult<()> {
         let shard = self.read().shard()?;
         if !shard.has_others() || of_key(s3_key, shard.count) == shard.own {
             self.set_owner(s3_key, inode);
             return Ok(());
         }
-        let object = Some(Remote { key: s3_key.to_owned(), known_as: LOADED, tx: 0 });
+        let object = Some(ObjectInOtherShard {
+            key: s3_key.to_owned(),
+            known_as: OWNER_IN_OTHER_SHARD,
+            tx: 0,
+        });
         let provenance = Provenance { known_to: Vec::new(), object };
-        self.kv.put(&key(PROVENANCE, &[&be(inode.0)]), &codec::encode(&provenance));
+        self.kv.put(&key(PROVENANCE_TABLE, &[&be(inode.0)]), &codec::encode(&provenance));
         Ok(())
     }
 
-    /// The counterpart: notes the object at a key of this shard, for a loaded inode of another
-    /// shard.
-    pub(crate) fn load_object_elsewhere(&mut self, s3_key: &str, etag: &str) -> FsResult<()> {
+    /// Records an S3 object at a key of this shard, whose inode a dump loads into another shard.
+    pub(crate) fn load_object_of_other_shard(&mut self, s3_key: &str, etag: &str) -> FsResult<()> {
         let shard = self.read().shard()?;
         if of_key(s3_key, shard.count) != shard.own || self.read().owner_of(s3_key)?.is_some() {
             return Ok(());
         }
         let state = self.read().key_state_or_owner(s3_key)?;
-        self.set_owner(s3_key, LOADED);
-        self.put_key(s3_key, &KeyState { expected: Expected::Etag(etag.to_owned()), ..state })
+        self.set_owner(s3_key, OWNER_IN_OTHER_SHARD);
+        self.put_key(s3_key, &KeyState { expected: ExpectedObject::Etag(etag.to_owned()), ..state })
     }
 
-    /// Tells the shards that know where an inode went that it is deleted.
+    /// Tells the metadata shards that had an inode before that the inode is deleted.
     pub(crate) fn forget_provenance(&mut self, inode: InodeId) -> FsResult<()> {
         if !self.read().shard()?.has_others() {
             return Ok(());
         }
         let Some(origin) = self.read().provenance(inode)? else { return Ok(()) };
-        self.kv.delete(&key(PROVENANCE, &[&be(inode.0)]));
+        self.kv.delete(&key(PROVENANCE_TABLE, &[&be(inode.0)]));
         origin.known_to.iter().try_for_each(|shard| self.send(*shard, Fact::Ended(inode)))
     }
 
     pub(crate) fn send(&mut self, to: u8, fact: Fact) -> FsResult<()> {
         let number = self.kv.next(Counter::NextMessage)?;
         let message = OutboxMessage { number, to, fact };
-        self.kv.put(&key(OUTBOX, &[&be(number)]), &codec::encode(&message));
+        self.kv.put(&key(OUTBOX_TABLE, &[&be(number)]), &codec::encode(&message));
         Ok(())
     }
 
-    /// Takes messages of another shard, in the order of their numbers, each once.
-    pub(crate) fn take_messages(&mut self, from: u8, messages: &[OutboxMessage]) -> FsResult<()> {
+    /// Applies messages from another metadata shard in order, and skips those applied before.
+    pub(crate) fn apply_shard_messages(
+        &mut self,
+        from: u8,
+        messages: &[OutboxMessage],
+    ) -> FsResult<()> {
         for message in messages {
-            // While an inode is on its way, its state here may be outdated: wait for the end of the
-            // transaction.
+            // The state of a moving inode may be outdated, so the sender must retry after the move.
             match &message.fact {
                 Fact::Released { inode, .. } => self.read().check_not_moving(*inode)?,
                 Fact::Closed(session, handle) => {
@@ -725,7 +755,7 @@ impl Ctx<'_> {
                 Fact::Ended(_) => {}
             }
         }
-        let place = key(TAKEN, &[&[from]]);
+        let place = key(LAST_RECEIVED_TABLE, &[&[from]]);
         let mut last = self.kv.get(&place).map_or(Ok(0), |v| u64_at(&v, 0))?;
         for message in messages {
             if message.number <= last {
@@ -733,7 +763,7 @@ impl Ctx<'_> {
             }
             last = message.number;
             match &message.fact {
-                Fact::Ended(inode) => self.kv.delete(&key(GONE, &[&be(inode.0)])),
+                Fact::Ended(inode) => self.kv.delete(&key(MOVED_INODE_TABLE, &[&be(inode.0)])),
                 Fact::Closed(session, handle) => self.close_or_forward(*session, *handle)?,
                 Fact::Released { key: s3_key, inode, tx } => {
                     if self.read().departure_transaction(s3_key)? != *tx {
@@ -742,7 +772,7 @@ impl Ctx<'_> {
                     let backing =
                         self.read().find_inode(*inode)?.and_then(|n| n.layout.backing.clone());
                     if backing.is_none_or(|b| b.key != *s3_key) {
-                        self.retire(s3_key, *inode)?;
+                        self.release_key(s3_key, *inode)?;
                     }
                 }
             }
@@ -751,8 +781,8 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    /// Deletes messages that other shards have taken.
-    pub(crate) fn messages_taken(&mut self, numbers: &[u64]) {
-        numbers.iter().for_each(|n| self.kv.delete(&key(OUTBOX, &[&be(*n)])));
+    /// Deletes outgoing messages that the other metadata shards have applied.
+    pub(crate) fn delete_delivered_messages(&mut self, numbers: &[u64]) {
+        numbers.iter().for_each(|n| self.kv.delete(&key(OUTBOX_TABLE, &[&be(*n)])));
     }
 }

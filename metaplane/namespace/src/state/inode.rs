@@ -18,26 +18,27 @@ use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::ops::{Deref, DerefMut};
 
-/// Flag beside the permission bits: the inode has extended attributes ([`crate::tree::xattr`]).
+/// Flag in `mode_and_flags`: the inode has a record of extended attributes
+/// ([`crate::tree::xattr`]).
 const HAS_XATTRS: u32 = 1 << 31;
 /// Flag: the inode is on its way to another metadata shard ([`crate::shards::transfer`]).
-const MOVING: u32 = 1 << 30;
-/// Flag: its object has headers or metadata of other programs (PROTOCOL R76).
-const FOREIGN: u32 = 1 << 29;
-/// Flag: its object was replaced or deleted outside after the file was renamed. Nodes may still
-/// have its clean bytes (PROTOCOL R36).
+const MOVING_TO_OTHER_SHARD: u32 = 1 << 30;
+/// Flag: the inode's S3 object has headers or metadata from other programs (PROTOCOL R76).
+const HAS_FOREIGN_METADATA: u32 = 1 << 29;
+/// Flag: after the file was renamed, another program replaced or deleted the object at its old S3
+/// key. Data nodes may still have the file's clean bytes cached (PROTOCOL R36).
 const BASE_REPLACED: u32 = 1 << 28;
-/// Flag: it belongs to a job, and has no key in S3 ([`crate::users::job`]).
+/// Flag: the inode belongs to a job, so its path is not a key in S3 ([`crate::users::job`]).
 const IN_JOB: u32 = 1 << 27;
 /// Flag: a batch has created the file, and a later batch may bring its inline data (PROTOCOL R142).
 const AWAITS_INLINE_DATA: u32 = 1 << 26;
 
-/// An inode.
+/// The stored record of a file, directory, symbolic link, special file or hard link.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Inode {
     pub(crate) id: InodeId,
     pub(crate) kind: FileKind,
-    /// Permission bits, and the flags above.
+    /// The permission bits (the lowest 12), and flags such as [`HAS_XATTRS`] in the highest bits.
     mode_and_flags: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
@@ -46,19 +47,22 @@ pub(crate) struct Inode {
     pub(crate) atime: Time,
     pub(crate) mtime: Time,
     pub(crate) ctime: Time,
-    /// When the inode was last changed and used, in the log's order. Late batches need this.
+    /// The sequence numbers of the commands that last changed and used the inode. They keep a batch
+    /// from an ended session from overwriting later changes.
     pub(crate) last: LastUse,
     pub(crate) etag: Etag,
-    /// The directory of its name (of its last name, once unlinked).
+    /// The inode's parent directory. An unlinked inode keeps its last parent.
     pub(crate) parent: InodeId,
     pub(crate) name: Name,
-    /// False: known only from a LIST; a HEAD is due before the inode is changed or stored (R108).
+    /// False if the inode is known only from an S3 listing. A HEAD request must then read its
+    /// attributes before it is changed or uploaded (R108).
     pub(crate) attrs_complete: bool,
-    /// Counts changes of the object's metadata.
+    /// The version of the attributes that are stored in the object's metadata. Each change of them
+    /// increments it.
     pub(crate) meta_version: u64,
-    /// `meta_version` of the object in S3.
+    /// The `meta_version` that the object in S3 has. If it differs, the attributes must be flushed.
     pub(crate) stored_meta: u64,
-    /// The highest generation granted or begun.
+    /// The file's current generation: the highest that a write grant or a truncate has begun.
     pub(crate) generation: Generation,
     /// Generations up to this one were sealed or fenced, and are never granted again (I5).
     pub(crate) sealed_up_to: Generation,
@@ -66,30 +70,32 @@ pub(crate) struct Inode {
     /// When the inode became dirty.
     pub(crate) dirty_since: Time,
     pub(crate) layout: FileLayout,
-    /// Upper bound of writes. 0: never opened for writing, so no node has dirty data of it.
+    /// The end offset up to which write grants allow writes. 0: the file was never opened for
+    /// writing, so no data node has dirty data of it.
     pub(crate) alloc_limit: u64,
-    /// Truncates that clip the ends in late commits, including truncates that are no longer
-    /// pending.
+    /// Past truncates, including completed ones. They cap the end offsets that writers report late,
+    /// so that an earlier write doesn't grow the file again.
     pub(crate) clips: Vec<PendingTruncate>,
     /// When the inode was last compared with S3.
     pub(crate) validated: Time,
-    /// The object in `layout.backing` is gone, and some of its bytes are needed (R36).
+    /// The object in `layout.backing` no longer exists in S3, although the file still needs some of
+    /// its bytes (R36).
     pub(crate) base_lost: bool,
-    /// Its data was lost with an abandoned node: it can't be opened (see
+    /// The file's data was lost with an abandoned data node, so the file can't be opened (see
     /// [`crate::nodes::abandon`]).
     pub(crate) lost: bool,
-    /// Content of an inline kind: the target of a symbolic link, the number of a device. For a
-    /// further name of a file ([`crate::tree::link`]): the file's number, big-endian. For a file
-    /// that was found with several names: the link tag of their objects.
+    /// Extra bytes whose meaning depends on the kind. Symbolic link: its target. Device: its
+    /// number. Hard link ([`crate::tree::link`]): the linked file's id, big-endian. Regular file
+    /// that was imported from S3 with several names: the link tag in their objects' metadata.
     pub(crate) target: Vec<u8>,
-    /// Its stamp ([`crate::users::volume`]).
+    /// The volume that the inode belongs to, as derived from its path ([`crate::users::volume`]).
     pub(crate) volume: VolumeId,
-    /// Only for directories.
+    /// The additional state of a directory; `None` for all other kinds.
     pub(crate) dir: Option<Directory>,
 }
 
 impl Inode {
-    /// An inode without a history.
+    /// Creates the record of a new, empty inode. It is clean, and not saved yet.
     pub(crate) fn new(
         id: InodeId,
         kind: FileKind,
@@ -138,9 +144,9 @@ impl Inode {
         }
     }
 
-    /// The object that has the whole inode, even if it is still at an old key. `None`: the inode is
-    /// dirty, or has no object or no name.
-    pub(crate) fn stored(&self) -> Option<&Backing> {
+    /// Returns the S3 object of a clean inode, even if that object is still at an old key. `None`:
+    /// the inode is dirty, or has no object or no name.
+    pub(crate) fn clean_object(&self) -> Option<&Backing> {
         self.layout.backing.as_ref().filter(|_| self.phase == Phase::Clean && self.nlink > 0)
     }
     /// Whether the inode's path is a key in S3.
@@ -161,8 +167,13 @@ impl Inode {
     pub(crate) fn set_mode(&mut self, mode: u32) {
         self.mode_and_flags = (self.mode_and_flags & !0o7777) | (mode & 0o7777);
     }
-    /// Mode, owner and group of a new inode in this directory.
-    pub(crate) fn owner_below(&self, kind: FileKind, requested: Permissions) -> Permissions {
+    /// Returns the mode, owner and group for a new inode in this directory: those requested,
+    /// adjusted for the directory's setgid bit.
+    pub(crate) fn permissions_for_child(
+        &self,
+        kind: FileKind,
+        requested: Permissions,
+    ) -> Permissions {
         let (mode, gid) = made_in(self.mode(), self.gid, kind, requested.mode, requested.gid);
         Permissions { mode, uid: requested.uid, gid }
     }
@@ -174,17 +185,17 @@ impl Inode {
     }
 
     pub(crate) fn is_moving(&self) -> bool {
-        self.mode_and_flags & MOVING != 0
+        self.mode_and_flags & MOVING_TO_OTHER_SHARD != 0
     }
     pub(crate) fn set_moving(&mut self, moving: bool) {
-        self.set_flag(MOVING, moving);
+        self.set_flag(MOVING_TO_OTHER_SHARD, moving);
     }
 
     pub(crate) fn is_foreign(&self) -> bool {
-        self.mode_and_flags & FOREIGN != 0
+        self.mode_and_flags & HAS_FOREIGN_METADATA != 0
     }
     pub(crate) fn set_foreign(&mut self, foreign: bool) {
-        self.set_flag(FOREIGN, foreign);
+        self.set_flag(HAS_FOREIGN_METADATA, foreign);
     }
 
     pub(crate) fn is_base_replaced(&self) -> bool {
@@ -204,10 +215,10 @@ impl Inode {
     /// Whether a batch may still bring the file's inline data. A write grant, a truncate, an open,
     /// another name and a flush each end the wait.
     pub(crate) fn awaits_inline_data(&self) -> bool {
-        self.mode_and_flags & AWAITS_INLINE_DATA != 0 && self.is_untouched()
+        self.mode_and_flags & AWAITS_INLINE_DATA != 0 && self.is_never_written()
     }
     /// Whether a file has one name, and never had bytes or a write grant.
-    pub(crate) fn is_untouched(&self) -> bool {
+    pub(crate) fn is_never_written(&self) -> bool {
         self.generation == Generation(0) && self.size == 0 && self.nlink == 1
     }
     pub(crate) fn set_awaits_inline_data(&mut self, awaits: bool) {
@@ -236,38 +247,41 @@ impl Inode {
             generation: self.generation,
             content: self.layout.content,
             lineage: self.layout.lineage,
-            dirty: self.queued().is_some() || self.is_in_job(),
+            dirty: self.dirty_queue_position().is_some() || self.is_in_job(),
             xattrs: self.has_xattrs(),
             in_job: self.is_in_job(),
             volume: self.volume,
         }
     }
 
-    /// Content id of the next object.
+    /// Returns the content id that the file gets with its next upload.
     pub(crate) fn next_content(&self) -> ContentId {
         ContentId(self.layout.content.0 + 1)
     }
 
-    /// The inode's place in the dirty queue.
-    pub(crate) fn queued(&self) -> Option<(Time, u8)> {
+    /// Returns the inode's entry in the dirty queue: when it became dirty, and its encoded flush
+    /// phase. `None`: the inode doesn't belong in the queue.
+    pub(crate) fn dirty_queue_position(&self) -> Option<(Time, u8)> {
         let flushing = matches!(self.phase, Phase::Sealing(_) | Phase::Flushing(_));
-        // After its first spill, a job's file is flushed like others. A store that lands late may
-        // replace its base, and only the next flush finds that (R89).
+        // Once a job's file has been spilled to S3, it is flushed like other files. S3 may execute
+        // a lost upload late and replace the spilled object, and only the next flush would detect
+        // that (R89).
         let is_flushed =
             !self.is_in_job() || self.layout.backing.is_some() && self.may_hold_dirty_data();
         let waiting = self.nlink > 0 && self.phase == Phase::Dirty && is_flushed;
         (flushing || waiting).then(|| (self.dirty_since, self.phase.stage()))
     }
 
-    /// End of the range in which nodes may have data of the file. Notices go to the primaries of
-    /// that range.
-    pub(crate) fn reach(&self) -> u64 {
+    /// Returns the end offset up to which data nodes may have dirty or cached data of the file.
+    /// Messages about the file go to the primaries of the stripes below it.
+    pub(crate) fn end_offset_on_nodes(&self) -> u64 {
         self.alloc_limit
             .max(self.layout.backing.as_ref().map_or(self.layout.inline_bytes.into(), |b| b.length))
     }
 
-    /// Bytes that count as used: those of regular files.
-    pub(crate) fn used(&self) -> u64 {
+    /// Returns the bytes that the inode adds to the used space: the size of a regular file,
+    /// otherwise 0.
+    pub(crate) fn used_bytes(&self) -> u64 {
         if self.is_file() { self.size } else { 0 }
     }
 }
@@ -275,7 +289,7 @@ impl Inode {
 /// A loaded inode, with what it contributed to the dirty queue, the tables and the counters when it
 /// was loaded. [`Ctx::save`] applies the difference.
 #[derive(Clone, Debug)]
-pub(crate) struct Loaded {
+pub(crate) struct LoadedInode {
     inode: Inode,
     queued: Option<(Time, u8)>,
     used: u64,
@@ -283,15 +297,15 @@ pub(crate) struct Loaded {
     lost: bool,
     charge: Charge,
     inline_data: InlineCharge,
-    /// The directory of its name, if it had one.
-    named_in: Option<InodeId>,
+    /// The inode's parent directory when it was loaded; `None` if it was new or unlinked.
+    saved_parent: Option<InodeId>,
     saved_ctime: Time,
     is_new: bool,
 }
 
-impl Loaded {
+impl LoadedInode {
     pub(crate) fn created(inode: Inode) -> Self {
-        let (charge, named_in) = (Charge::NONE, None);
+        let (charge, saved_parent) = (Charge::NONE, None);
         Self {
             saved_ctime: inode.ctime,
             inode,
@@ -301,73 +315,77 @@ impl Loaded {
             lost: false,
             charge,
             inline_data: InlineCharge::default(),
-            named_in,
+            saved_parent,
             is_new: true,
         }
     }
 
-    /// What the inode added to an account when it was loaded.
+    /// Returns the usage that the inode added to its volume's quota account when it was loaded.
     pub(crate) fn saved_charge(&self) -> Charge {
         self.charge
     }
 }
-impl Deref for Loaded {
+impl Deref for LoadedInode {
     type Target = Inode;
     fn deref(&self) -> &Inode {
         &self.inode
     }
 }
-impl DerefMut for Loaded {
+impl DerefMut for LoadedInode {
     fn deref_mut(&mut self) -> &mut Inode {
         &mut self.inode
     }
 }
 
 impl Reader<'_> {
-    pub(crate) fn find_inode(&self, id: InodeId) -> FsResult<Option<Loaded>> {
+    pub(crate) fn find_inode(&self, id: InodeId) -> FsResult<Option<LoadedInode>> {
         let memo = self.0.memo();
         let inode = match memo.and_then(|m| m.inode(id)) {
             Some(known) => known,
             None => {
-                let Some(bytes) = self.0.get(&key(INODE, &[&be(id.0)])) else { return Ok(None) };
+                let Some(bytes) = self.0.get(&key(INODE_TABLE, &[&be(id.0)])) else {
+                    return Ok(None);
+                };
                 let inode: Inode = codec::decode(&bytes).map_err(|_| corrupt("inode"))?;
                 if let Some(memo) = memo {
-                    memo.keep_inode(inode.clone());
+                    memo.cache_inode(inode.clone());
                 }
                 inode
             }
         };
-        Ok(Some(Loaded {
-            queued: inode.queued(),
-            used: inode.used(),
-            held: inode.held(),
+        Ok(Some(LoadedInode {
+            queued: inode.dirty_queue_position(),
+            used: inode.used_bytes(),
+            held: inode.dirty_end_offset(),
             lost: inode.lost,
             charge: inode.charge(),
             inline_data: inode.inline_charge(),
-            named_in: (inode.nlink > 0).then_some(inode.parent),
+            saved_parent: (inode.nlink > 0).then_some(inode.parent),
             saved_ctime: inode.ctime,
             is_new: false,
             inode,
         }))
     }
-    /// The inode. ESTALE if it is gone; `Again` while it is on its way to another metadata shard.
-    pub(crate) fn inode(&self, id: InodeId) -> FsResult<Loaded> {
+    /// Loads an inode. Fails with ESTALE if it was deleted, with `Elsewhere` if another metadata
+    /// shard has it, and with `Again` while it is moving to another shard.
+    pub(crate) fn inode(&self, id: InodeId) -> FsResult<LoadedInode> {
         match self.find_inode(id)? {
             Some(n) if n.is_moving() => Err(crate::again(crate::why::MOVING)),
             Some(n) => Ok(n),
             None => Err(self.missing_inode(id)),
         }
     }
-    /// The inode of a directory.
-    pub(crate) fn dir_inode(&self, id: InodeId) -> FsResult<Loaded> {
+    /// Loads an inode that must be a directory; otherwise fails with ENOTDIR.
+    pub(crate) fn dir_inode(&self, id: InodeId) -> FsResult<LoadedInode> {
         let dir = self.inode(id)?;
         if !dir.is_dir() {
             return Err(FsError::NotDirectory);
         }
         Ok(dir)
     }
-    /// The inode of a regular file.
-    pub(crate) fn file_inode(&self, id: InodeId) -> FsResult<Loaded> {
+    /// Loads an inode that must be a regular file; otherwise fails with the error that `open`
+    /// should return.
+    pub(crate) fn file_inode(&self, id: InodeId) -> FsResult<LoadedInode> {
         let file = self.inode(id)?;
         match file.kind {
             FileKind::File => Ok(file),
@@ -380,9 +398,9 @@ impl Reader<'_> {
 }
 
 impl Ctx<'_> {
-    /// An unused inode id. Its upper four bits are the pool; the next eight are the metadata shard
-    /// that made it. In a cluster with one shard, a file gets its parent's value there, and
-    /// directories are spread.
+    /// Allocates an inode id. Its upper four bits name the pool of placement groups, and the next
+    /// eight the metadata shard that created it. In a cluster with one shard, a directory gets a
+    /// hash in these eight bits, and a file copies its parent's.
     pub(crate) fn new_inode_id(&mut self, parent: InodeId, kind: FileKind) -> FsResult<InodeId> {
         let pool = self.pool_for(parent, kind)?;
         self.new_inode_id_in(pool, parent, kind)
@@ -400,46 +418,48 @@ impl Ctx<'_> {
         if n >= InodeId::counter_end(incarnation) {
             return Err(FsError::NoSpace);
         }
-        let shard = self.read().origin_of_new(n, parent, kind)?;
+        let shard = self.read().shard_bits_for_new_inode(n, parent, kind)?;
         Ok(InodeId::new(pool << 8 | shard, incarnation, n))
     }
 
-    pub(crate) fn save(&mut self, mut n: Loaded) -> FsResult<()> {
+    pub(crate) fn save(&mut self, mut n: LoadedInode) -> FsResult<()> {
         if n.is_new {
             let in_job = self.read().belongs_to_job(&n)?;
             n.set_in_job(in_job);
-            // An inode that has moved here carries sequences of its old metadata shard, which mean
-            // nothing here.
+            // Reset the last use: an inode that has moved here has the command sequence numbers of
+            // its old metadata shard, which mean nothing in this shard.
             n.last = LastUse::default();
         }
-        // Each visible change gives the inode another ctime, whatever a clock shows.
+        // Every change that clients can see advances the ctime, so a different ctime reliably
+        // detects a change.
         if n.is_new || n.ctime != n.saved_ctime {
             n.last.note_change(self.made_at);
         }
-        if n.named_in != Some(n.parent) {
-            n.volume = self.read().stamp_for(&n)?;
-            // Only a repair moves a directory into another volume.
+        if n.saved_parent != Some(n.parent) {
+            n.volume = self.read().expected_volume_of(&n)?;
+            // A directory has changed its volume, which only a repair can cause. Start correcting
+            // the volume ids of the inodes below it.
             if n.is_dir() && !n.is_new && n.volume != n.charge.volume {
-                self.begin_pass();
+                self.begin_volume_pass();
             }
         }
-        let Loaded { inode, queued, used, held, lost, charge, inline_data, is_new, .. } = n;
+        let LoadedInode { inode, queued, used, held, lost, charge, inline_data, is_new, .. } = n;
         debug_assert!(inode.generation >= inode.layout.clean_generation);
         let id = be(inode.id.0);
-        let now_queued = inode.queued();
+        let now_queued = inode.dirty_queue_position();
         if queued != now_queued {
             if let Some((since, _)) = queued {
-                self.kv.delete(&key(DIRTY, &[&be_time(since), &id]));
+                self.kv.delete(&key(DIRTY_QUEUE_TABLE, &[&be_time(since), &id]));
             }
             if let Some((since, stage)) = now_queued {
-                self.kv.put_new(&key(DIRTY, &[&be_time(since), &id]), &[stage]);
+                self.kv.put_new(&key(DIRTY_QUEUE_TABLE, &[&be_time(since), &id]), &[stage]);
             }
             self.kv.add(
                 Counter::DirtyInodes,
                 i64::from(now_queued.is_some()) - i64::from(queued.is_some()),
             )?;
         }
-        self.note_held(inode.id, held, inode.held())?;
+        self.update_pg_dirty_table(inode.id, held, inode.dirty_end_offset())?;
         debug_assert!(
             inode.layout.inline_data.0.is_empty()
                 && !(inode.has_inline_data() && inode.layout.backing.is_some())
@@ -448,11 +468,12 @@ impl Ctx<'_> {
         if inode.lost != lost {
             self.kv.add(Counter::LostFiles, i64::from(inode.lost) - i64::from(lost))?;
         }
-        if inode.used() != used {
-            self.kv.add(Counter::UsedBytes, (inode.used() as i64).wrapping_sub(used as i64))?;
+        if inode.used_bytes() != used {
+            self.kv
+                .add(Counter::UsedBytes, (inode.used_bytes() as i64).wrapping_sub(used as i64))?;
         }
-        self.accounts().recharge(charge, inode.charge())?;
-        let (place, record) = (key(INODE, &[&id]), codec::encode(&inode));
+        self.accounts().replace_inode_charge(charge, inode.charge())?;
+        let (place, record) = (key(INODE_TABLE, &[&id]), codec::encode(&inode));
         if is_new {
             self.kv.add(Counter::Inodes, 1)?;
             self.kv.put_new(&place, &record);
@@ -460,36 +481,37 @@ impl Ctx<'_> {
             self.kv.put(&place, &record);
         }
         if let Some(memo) = self.kv.memo() {
-            memo.keep_inode(inode);
+            memo.cache_inode(inode);
         }
         Ok(())
     }
 
-    /// Deletes an inode: record, queue and counters.
-    pub(crate) fn erase(&mut self, mut n: Loaded) -> FsResult<()> {
+    /// Deletes an inode's record, removes the inode from the dirty queue and all indexes, and
+    /// updates counters and quotas.
+    pub(crate) fn delete_inode_records(&mut self, mut n: LoadedInode) -> FsResult<()> {
         let id = be(n.id.0);
         if let Some((since, _)) = n.queued {
-            self.kv.delete(&key(DIRTY, &[&be_time(since), &id]));
+            self.kv.delete(&key(DIRTY_QUEUE_TABLE, &[&be_time(since), &id]));
             self.kv.add(Counter::DirtyInodes, -1)?;
         }
-        self.note_held(n.inode.id, n.held, None)?;
+        self.update_pg_dirty_table(n.inode.id, n.held, None)?;
         self.update_inline_table(n.inode.id, n.inline_data, InlineCharge::default())?;
         self.kv.add(Counter::LostFiles, -i64::from(n.lost))?;
-        self.accounts().recharge(n.charge, Charge::NONE)?;
+        self.accounts().replace_inode_charge(n.charge, Charge::NONE)?;
         self.kv.add(Counter::UsedBytes, (n.used as i64).wrapping_neg())?;
         self.kv.add(Counter::Inodes, -1)?;
         if let Some(file) = n.inode.link_of() {
-            self.kv.delete(&key(LINK, &[&be(file.0), &id]));
+            self.kv.delete(&key(HARD_LINK_TABLE, &[&be(file.0), &id]));
         }
-        self.unjoin(&mut n.inode);
+        self.unregister_link_tag(&mut n.inode);
         if n.has_xattrs() {
-            self.kv.delete(&key(XATTR, &[&id]));
+            self.kv.delete(&key(XATTR_TABLE, &[&id]));
         }
         if n.nlink == 0 {
-            self.kv.delete(&key(LINGERING, &[&id]));
+            self.kv.delete(&key(UNLINKED_LEASED_TABLE, &[&id]));
         }
         self.forget_provenance(n.id)?;
-        self.kv.delete(&key(INODE, &[&id]));
+        self.kv.delete(&key(INODE_TABLE, &[&id]));
         Ok(())
     }
 }

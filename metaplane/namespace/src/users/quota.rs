@@ -10,8 +10,8 @@
 
 use crate::Reader;
 use crate::state::counters::Counter;
-use crate::state::inode::{Inode, Loaded};
-use crate::state::inode_parts::{Charge, Usage, weight_of};
+use crate::state::inode::{Inode, LoadedInode};
+use crate::state::inode_parts::{Charge, Usage, inline_data_weight};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{Grant, GrantMode, SessionId, VolumeId, codec};
 use ebb_metaplane_protocol::user_table::Limits;
@@ -19,24 +19,27 @@ use ebb_metaplane_protocol::{FsError, FsResult};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// A volume with less free space than this is nearly full: each new name there needs a request to
-/// the leader.
-const NEARLY_FULL: Limits = Limits { bytes: 256 << 20, names: 4_096 };
+/// A volume with fewer free bytes or names than this is nearly full. Its directories aren't
+/// delegated, so that the leader checks each create against the quota.
+const NEARLY_FULL_HEADROOM: Limits = Limits { bytes: 256 << 20, names: 4_096 };
 
-/// A volume may have as many unlinked files as it may have names, and at least this many.
-const UNLINKED_FILES_MIN: u64 = 16_384;
+/// Lower bound of a volume's limit on unlinked files that are still open. That limit is the
+/// volume's quota of names, or this number if it is higher.
+const UNLINKED_FILES_LIMIT_MIN: u64 = 16_384;
 
 /// When a volume exceeds its quota by this many bytes, its write grants are ended.
 pub const FAR_BYTES: u64 = 1 << 30;
 
-/// What the holders of delegations may still add without a request.
+/// Quota that is set aside for sessions with delegations, which may add these names and bytes
+/// without asking the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Reserved {
     pub(crate) names: u64,
     pub(crate) inline_bytes: u64,
 }
 
-/// What one session has reserved in each of some accounts.
+/// The quota that is set aside for one session with delegations: the amount `each` in every one of
+/// `accounts`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Reservation {
     pub(crate) accounts: BTreeSet<VolumeId>,
@@ -48,7 +51,8 @@ impl Usage {
         [self.names, self.bytes, self.unlinked_bytes, self.unlinked_files, self.inline_bytes]
     }
 
-    /// What has to be added to `before` to get this.
+    /// Returns the difference between this usage and `before`, field by field, in the order of
+    /// [`Self::parts`].
     pub(crate) fn since(self, before: Self) -> [i64; 5] {
         std::array::from_fn(|i| self.parts()[i].wrapping_sub(before.parts()[i]) as i64)
     }
@@ -60,34 +64,38 @@ impl Usage {
     }
 }
 
-/// The record of a volume.
+/// The quota account of a volume: its limits, its usage, what is reserved for delegations, and its
+/// usage meter for the bill.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct Account {
     pub(crate) limits: Limits,
     pub(crate) used: Usage,
     pub(crate) reserved: Reserved,
-    pub(crate) meter: crate::users::bill::Meter,
+    pub(crate) meter: crate::users::bill::UsageMeter,
 }
 
-/// The account that has a volume's quota. All jobs of a user share one.
+/// Returns the id of the account whose limits apply to a volume. That is the volume's own, except
+/// that all jobs of a user share one account.
 pub fn quota_account(volume: VolumeId) -> VolumeId {
     volume.job_owner().map_or(volume, VolumeId::of_jobs)
 }
 
-/// The accounts in which an inode of this volume counts, if they exist.
+/// Returns the ids of the quota accounts that an inode of this volume is charged to: the volume's
+/// own, and for a job also that of all its owner's jobs.
 pub(crate) fn accounts_of(volume: VolumeId) -> impl Iterator<Item = VolumeId> {
     let of_jobs = volume.job_owner().map(VolumeId::of_jobs);
     (volume != VolumeId::NONE).then_some(volume).into_iter().chain(of_jobs)
 }
 
 impl Inode {
-    /// Number of its objects: each name of a file is a whole copy in the bucket.
+    /// Returns how often the file's size counts toward the quota: once per name, because each hard
+    /// link is a full copy in the bucket.
     pub(crate) fn copies(&self) -> u64 {
         u64::from(self.nlink.max(1))
     }
 
     pub(crate) fn charge(&self) -> Charge {
-        let (bytes, is_named) = (self.used() * self.copies(), self.nlink > 0);
+        let (bytes, is_named) = (self.used_bytes() * self.copies(), self.nlink > 0);
         let unlinked_bytes = if is_named { 0 } else { bytes };
         Charge {
             volume: self.volume,
@@ -96,7 +104,7 @@ impl Inode {
                 bytes,
                 unlinked_bytes,
                 unlinked_files: (!is_named).into(),
-                inline_bytes: weight_of(self.layout.inline_bytes as usize),
+                inline_bytes: inline_data_weight(self.layout.inline_bytes as usize),
             },
         }
     }
@@ -104,7 +112,7 @@ impl Inode {
 
 impl Reader<'_> {
     pub(crate) fn account(&self, volume: VolumeId) -> FsResult<Option<Account>> {
-        let record = self.0.get(&key(ACCOUNT, &[&be(volume.0)]));
+        let record = self.0.get(&key(ACCOUNT_TABLE, &[&be(volume.0)]));
         record.map(|v| codec::decode(&v).map_err(|_| corrupt("account"))).transpose()
     }
 
@@ -112,10 +120,11 @@ impl Reader<'_> {
         accounts_of(volume).filter_map(|id| self.account(id).transpose())
     }
 
-    /// Checks that a volume has space for more names and bytes. `own` is the size of the growing
-    /// file, if that is unlinked. If only other unlinked files are in the way, the answer is
-    /// `Again`: a removed file has often been closed already, and its client reports that a moment
-    /// later.
+    /// Checks that a volume's quota has room for more `names` and `bytes`. `own` is the size of the
+    /// growing file if that file is unlinked, otherwise 0.
+    ///
+    /// Returns `Again` if only other unlinked files are in the way: such a file has often been
+    /// closed already, and its client reports that a moment later.
     fn check_space(&self, volume: VolumeId, names: u64, bytes: u64, own: u64) -> FsResult<()> {
         let fits = |used: u64, more: u64, most: u64| more == 0 || used.saturating_add(more) <= most;
         let mut answer = Ok(());
@@ -135,21 +144,22 @@ impl Reader<'_> {
     /// Whether a volume is nearly full, so that clients must not decide creates there without a
     /// request.
     pub fn is_nearly_full(&self, volume: VolumeId) -> bool {
-        self.check_space(volume, NEARLY_FULL.names, NEARLY_FULL.bytes, 0).is_err()
+        self.check_space(volume, NEARLY_FULL_HEADROOM.names, NEARLY_FULL_HEADROOM.bytes, 0).is_err()
             || self.has_max_unlinked_files(volume) != Ok(false)
     }
 
-    /// Whether an account's limit is below this many bytes.
+    /// Whether `bytes` exceeds the byte limit of a quota account. False if the account doesn't
+    /// exist.
     pub fn is_over_quota(&self, account: VolumeId, bytes: u64) -> bool {
         self.account(account).is_ok_and(|a| a.is_some_and(|a| bytes > a.limits.bytes))
     }
 
-    /// Whether a volume has a limit of bytes.
-    pub(crate) fn limits_bytes(&self, volume: VolumeId) -> bool {
+    /// Whether a quota limits the bytes in a volume.
+    pub(crate) fn has_byte_quota(&self, volume: VolumeId) -> bool {
         self.accounts(volume).any(|account| account.is_ok_and(|a| a.limits.bytes != u64::MAX))
     }
 
-    /// Refuses more names and bytes in a directory than its volume has room for.
+    /// Checks that the quota of a directory's volume has room for more `names` and `bytes`.
     pub(crate) fn check_quota(&self, dir: &Inode, names: u64, bytes: u64) -> FsResult<()> {
         self.check_space(dir.volume, names, bytes, 0)?;
         self.check_unreserved(dir.volume, names)?;
@@ -159,38 +169,44 @@ impl Reader<'_> {
         }
     }
 
-    /// Whether a volume has reached its limit of unlinked files. Even an empty file has records.
+    /// Whether a volume has reached its limit of unlinked files that are still open. They are
+    /// limited because even an empty file occupies records.
     fn has_max_unlinked_files(&self, volume: VolumeId) -> FsResult<bool> {
-        let is_full = |a: Account| a.used.unlinked_files >= a.limits.names.max(UNLINKED_FILES_MIN);
+        let is_full =
+            |a: Account| a.used.unlinked_files >= a.limits.names.max(UNLINKED_FILES_LIMIT_MIN);
         Ok(self.account(quota_account(volume))?.is_some_and(is_full))
     }
 
-    /// Returns `Again` if only reserved names prevent more names. Their sessions may return them
-    /// unused.
+    /// Returns `Again` if `names` more names would fit a volume's quota only without the names
+    /// reserved for delegations. The leader then recalls the delegations, which frees the unused
+    /// ones.
     pub(crate) fn check_unreserved(&self, volume: VolumeId, names: u64) -> FsResult<()> {
         let id = quota_account(volume);
         let Some(Account { limits, used, reserved, .. }) = self.account(id)? else { return Ok(()) };
         let names_left = limits.names.saturating_sub(used.names);
         let is_in_the_way =
             (1..=names_left).contains(&names) && names + reserved.names > names_left;
-        // A repair may have removed a session without its reservation.
+        // Wait only if there is a delegation to recall: a repair may have removed a session and
+        // left its reservation behind.
         match is_in_the_way && !self.delegates(id)?.is_empty() {
             true => Err(crate::again(&format!("{}{}", crate::why::RESERVED, id.0))),
             false => Ok(()),
         }
     }
 
-    /// How many more names sessions may reserve in an account. Some names are kept free for
-    /// requests, so that requests rarely wait for a recall. `None`: there is no limit.
+    /// Returns how many more names may be reserved for delegations in a quota account. Some names
+    /// are never reserved, so that ordinary creates rarely wait for a recall. `None`: names are
+    /// unlimited.
     pub(crate) fn reservable_names(&self, account: VolumeId) -> FsResult<Option<u64>> {
         let limited = self.account(account)?.filter(|a| a.limits.names != u64::MAX);
-        let taken = |a: &Account| a.used.names + a.reserved.names + NEARLY_FULL.names;
+        let taken = |a: &Account| a.used.names + a.reserved.names + NEARLY_FULL_HEADROOM.names;
         Ok(limited.map(|a| a.limits.names.saturating_sub(taken(&a))))
     }
 
-    /// Checks the quota for a write to a file up to `end`.
-    pub(crate) fn check_quota_of(&self, n: &Inode, end: u64) -> FsResult<()> {
-        // An opened empty file may be written without another check: some bytes must be left.
+    /// Checks that the quota allows writing a file up to the offset `end`.
+    pub(crate) fn check_quota_for_write(&self, n: &Inode, end: u64) -> FsResult<()> {
+        // Require at least one free byte for an empty file, because its grant lets the client write
+        // without another quota check.
         let more = end.saturating_sub(n.size).max(u64::from(n.size == 0));
         self.check_space(
             n.volume,
@@ -201,23 +217,27 @@ impl Reader<'_> {
     }
 
     /// Checks the quota for the bytes of a tmpfile that gets its first name, in `dir`.
-    pub(crate) fn check_quota_naming(&self, n: &Loaded, dir: &Inode) -> FsResult<()> {
+    pub(crate) fn check_quota_for_tmpfile_link(
+        &self,
+        n: &LoadedInode,
+        dir: &Inode,
+    ) -> FsResult<()> {
         let Charge { volume, usage } = n.saved_charge();
         let counted = if volume == dir.volume { usage.bytes } else { 0 };
         self.check_space(dir.volume, 0, n.size.saturating_sub(counted), counted)
     }
 
-    /// Whether `bytes` more would put a volume over its quota by more than [`FAR_BYTES`]. Honest
-    /// clients stop earlier: they return their delegations when the volume is nearly full, and
-    /// commit their writes each second.
+    /// Whether `bytes` more would put a volume over its quota by more than [`FAR_BYTES`].
+    /// Well-behaved clients never get that far: they return their delegations when the volume is
+    /// nearly full, and report their writes each second.
     pub fn is_far_over(&self, volume: VolumeId, bytes: u64) -> bool {
         self.accounts(volume).flatten().any(|Account { limits, used, .. }| {
             used.bytes.saturating_add(bytes) > limits.bytes.saturating_add(FAR_BYTES)
         })
     }
 
-    /// A grant for a file. Under a quota it allows no more than was checked, although the file may
-    /// have been longer before.
+    /// Builds a grant for a file. Under a byte quota, a write grant reaches only to the end of the
+    /// stripe with `end` or the file's size, even if the file's allocation limit is higher.
     pub(crate) fn grant_up_to(
         &self,
         n: &Inode,
@@ -226,17 +246,18 @@ impl Reader<'_> {
         end: u64,
     ) -> FsResult<Grant> {
         let mut grant = self.make_grant(n, session, mode)?;
-        if mode == GrantMode::Write && self.limits_bytes(n.volume) {
-            grant.alloc_limit =
-                grant.alloc_limit.min(crate::state::inode_parts::whole_stripes(n.size.max(end)));
+        if mode == GrantMode::Write && self.has_byte_quota(n.volume) {
+            grant.alloc_limit = grant
+                .alloc_limit
+                .min(crate::state::inode_parts::round_up_to_stripes(n.size.max(end)));
         }
         Ok(grant)
     }
 }
 
-impl Accounts<'_> {
+impl AccountEditor<'_> {
     pub(crate) fn put(&mut self, volume: VolumeId, account: &Account) {
-        self.kv.put(&key(ACCOUNT, &[&be(volume.0)]), &codec::encode(account));
+        self.kv.put(&key(ACCOUNT_TABLE, &[&be(volume.0)]), &codec::encode(account));
     }
 
     /// Makes sure that a volume has an account with these limits.
@@ -248,13 +269,14 @@ impl Accounts<'_> {
     }
 
     pub(crate) fn close(&mut self, volume: VolumeId) {
-        self.kv.delete(&key(ACCOUNT, &[&be(volume.0)]));
+        self.kv.delete(&key(ACCOUNT_TABLE, &[&be(volume.0)]));
     }
 
-    /// Adds to the sums of one account, if it exists.
+    /// Adds the differences `by` (see [`Usage::since`]) to the usage of one quota account, if the
+    /// account exists.
     pub(crate) fn add(&mut self, volume: VolumeId, by: [i64; 5]) -> FsResult<()> {
         if let Some(mut account) = self.read().account(volume)? {
-            account.run_meter(self.now);
+            account.advance_usage_meter(self.now);
             account.used.add(by);
             account.meter.peak_bytes = account.meter.peak_bytes.max(account.used.bytes);
             self.put(volume, &account);
@@ -262,7 +284,8 @@ impl Accounts<'_> {
         Ok(())
     }
 
-    /// Replaces a session's reservation.
+    /// Updates the quota accounts after the amount reserved for a session's delegations has changed
+    /// from `old` to `new`.
     pub(crate) fn reserve(&mut self, old: &Reservation, new: &Reservation) -> FsResult<()> {
         for id in old.accounts.union(&new.accounts) {
             let part = |r: &Reservation| r.accounts.contains(id).then_some(r.each);
@@ -281,7 +304,7 @@ impl Accounts<'_> {
     }
 
     /// Updates the accounts after a change of an inode's name, size or volume.
-    pub(crate) fn recharge(&mut self, old: Charge, new: Charge) -> FsResult<()> {
+    pub(crate) fn replace_inode_charge(&mut self, old: Charge, new: Charge) -> FsResult<()> {
         let mut before = old.usage;
         if old.volume != new.volume {
             let by = Usage::default().since(std::mem::take(&mut before));

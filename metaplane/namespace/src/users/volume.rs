@@ -11,7 +11,7 @@
 
 use crate::Reader;
 use crate::state::counters::Counter;
-use crate::state::inode::{Inode, Loaded};
+use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::Directory;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
@@ -22,12 +22,14 @@ use ebb_metaplane_protocol::user_table::{Limits, UserTable, VolumeUse, is_within
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The key of the volume at a path, or of those below it. `prefix` ends with a slash.
+/// Returns the store key under which the volume at a path is recorded. It is also the key prefix of
+/// all volumes below that path. `prefix` ends with a slash.
 fn path_key(prefix: &[u8]) -> Vec<u8> {
-    key(VOLUME_PATH, &[prefix])
+    key(VOLUME_PATH_TABLE, &[prefix])
 }
 
-/// The records of [`VOLUME_PATH`] that follow from a user table.
+/// Builds the records of [`VOLUME_PATH_TABLE`] for a user table. They map each volume's path to its
+/// id.
 pub(crate) fn paths_of(user_table: &UserTable) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let place = |path: &str| path_key(format!("{path}/").as_bytes());
     user_table.volumes.iter().map(|v| (place(&v.path), be(v.id.0).to_vec())).collect()
@@ -45,7 +47,8 @@ impl Reader<'_> {
         self.counter(Counter::UserTable)
     }
 
-    /// Whether the volume pass is running.
+    /// Whether the background pass that corrects the inodes' volume ids is running. Until it ends,
+    /// stored volume ids may be wrong.
     pub fn is_stamping(&self) -> FsResult<bool> {
         Ok(self.counter(Counter::StampFrom)? != 0)
     }
@@ -54,7 +57,8 @@ impl Reader<'_> {
         Ok(self.counter(Counter::Volumes)? != 0)
     }
 
-    /// The volume that has the directory `name` in `dir`, by their path.
+    /// Finds the volume that contains the directory `dir`, or its subdirectory `name` if given.
+    /// Uses the path, not the stored volume ids.
     fn volume_by_path(&self, dir: InodeId, name: Option<&[u8]>) -> FsResult<VolumeId> {
         let mut prefix = Vec::new();
         for name in self.path_of(dir)?.iter().map(Vec::as_slice).chain(name) {
@@ -74,8 +78,9 @@ impl Reader<'_> {
         self.volume_by_path(n.parent, n.is_dir().then_some(&n.name))
     }
 
-    /// The stamp that follows from an inode's name and directory.
-    pub(crate) fn stamp_for(&self, n: &Inode) -> FsResult<VolumeId> {
+    /// Returns the volume id that an inode should have, according to its parent directory and its
+    /// name.
+    pub(crate) fn expected_volume_of(&self, n: &Inode) -> FsResult<VolumeId> {
         if n.nlink == 0 || n.id == InodeId::ROOT {
             return Ok(n.volume);
         }
@@ -89,7 +94,8 @@ impl Reader<'_> {
         }
     }
 
-    /// The volume that an inode is in. Fails like any use of an inode that isn't here.
+    /// Returns the volume that an inode is in. Fails if the inode was deleted, is in another
+    /// metadata shard, or is moving to one.
     pub fn volume_of_inode(&self, inode: InodeId) -> FsResult<VolumeId> {
         self.volume_of(&*self.inode(inode)?)
     }
@@ -100,19 +106,20 @@ impl Reader<'_> {
         self.volume_of_inode(self.handle(session, handle)?.ok_or(FsError::Stale)?.inode)
     }
 
-    /// The file of a handle that has had no grant to write yet.
+    /// Returns the file that a handle has open, provided that the handle has never had a write
+    /// grant.
     pub fn read_by(&self, session: SessionId, handle: HandleId) -> FsResult<Option<InodeId>> {
         Ok(self.handle(session, handle)?.filter(|h| !h.write).map(|h| h.inode))
     }
 
-    /// Scans up to `limit` more handles, from `from` on. Returns the files that they may write,
-    /// each with its volume. `from` is `None` at the end.
+    /// Scans up to `limit` open handles from the cursor `from`, and returns the files that are open
+    /// for writing, each with its volume. Advances `from`, which is `None` at the end.
     pub fn written_files(
         &self,
         from: &mut Option<Vec<u8>>,
         limit: usize,
     ) -> FsResult<Vec<(InodeId, VolumeId)>> {
-        let page = self.scan_prefix(&[SESSION_HANDLE], from.as_deref(), limit);
+        let page = self.scan_prefix(&[SESSION_HANDLE_TABLE], from.as_deref(), limit);
         *from = page.last().map(|(k, _)| after(k));
         let mut files = Vec::new();
         for (k, _) in page.iter().filter(|(_, write)| write.first() == Some(&1)) {
@@ -121,7 +128,8 @@ impl Reader<'_> {
         Ok(files)
     }
 
-    /// Whether this metadata shard has made an inode in this incarnation, and deleted it since.
+    /// Whether this metadata shard created an inode in the cluster's current incarnation, and has
+    /// deleted it since.
     pub fn has_deleted(&self, inode: InodeId) -> FsResult<bool> {
         let incarnation = Incarnation(self.counter(Counter::Incarnation)? as u16);
         let number = inode.0 & ((1 << InodeId::COUNTER_BITS) - 1);
@@ -130,8 +138,8 @@ impl Reader<'_> {
             && self.inode(inode).err() == Some(FsError::Stale))
     }
 
-    /// Refuses to remove, move or replace the directory at this name if it is a volume's, or above
-    /// one. Also refuses to move anything to such a name.
+    /// Fails with EBUSY if this name is a volume's top directory, or an ancestor of one. Such a
+    /// name can't be removed, renamed or replaced.
     pub(crate) fn check_not_on_volume_path(&self, dir: &Inode, name: &[u8]) -> FsResult<()> {
         if !self.has_volumes()? || self.volume_of(dir)? != VolumeId::NONE {
             return Ok(());
@@ -142,13 +150,14 @@ impl Reader<'_> {
 
     /// Refuses to give an inode a name in a directory of another volume. The exception is a tmpfile
     /// from outside of all volumes: its client may have created it before the volume existed.
-    pub(crate) fn check_border(&self, n: &Inode, dir: &Inode) -> FsResult<()> {
+    pub(crate) fn check_same_volume(&self, n: &Inode, dir: &Inode) -> FsResult<()> {
         let from = self.volume_of(n)?;
         let is_free = n.nlink == 0 && self.account(from)?.is_none();
         if is_free || from == self.volume_of(dir)? { Ok(()) } else { Err(FsError::CrossDevice) }
     }
 
-    /// Refuses to move a name in this directory to or from another metadata shard.
+    /// Checks that a name may take part in a rename between metadata shards: it must be neither
+    /// inside a volume nor on the path to one.
     pub(crate) fn check_outside_volumes(&self, dir: &Inode, name: &[u8]) -> FsResult<()> {
         self.check_not_on_volume_path(dir, name)?;
         match self.volume_of(dir)? {
@@ -157,8 +166,8 @@ impl Reader<'_> {
         }
     }
 
-    /// The directory at a path, if it is known here.
-    fn known_directory(&self, path: &str) -> FsResult<Option<Loaded>> {
+    /// Returns the directory at a path, if this metadata shard has its inode. Doesn't ask S3.
+    fn known_directory(&self, path: &str) -> FsResult<Option<LoadedInode>> {
         let mut at = InodeId::ROOT;
         for name in path.split('/') {
             let Some(next) = self.entry(at, name.as_bytes())? else { return Ok(None) };
@@ -175,7 +184,7 @@ impl Reader<'_> {
         from: &mut Option<Vec<u8>>,
         limit: usize,
     ) -> FsResult<Option<String>> {
-        let page = self.scan_prefix(&[LINK], from.as_deref(), limit);
+        let page = self.scan_prefix(&[HARD_LINK_TABLE], from.as_deref(), limit);
         *from = page.last().map(|(k, _)| after(k));
         let path_at = |k: &[u8], at| -> FsResult<String> {
             let names = self.path_of(InodeId(u64_at(k, at)?))?;
@@ -223,20 +232,20 @@ impl Ctx<'_> {
                 self.bill(&before, gone.id, gone.owner, format!("/{}", gone.path))?;
             }
             self.kv.put(&[USER_TABLE], &codec::encode(user_table));
-            self.follow_user_table()?;
+            self.sync_with_user_table()?;
         }
         Ok(())
     }
 
-    /// Writes all records that follow from the user table, and begins the volume pass if stamps
-    /// have become wrong.
-    pub(crate) fn follow_user_table(&mut self) -> FsResult<()> {
+    /// Rewrites the volume paths and quota accounts to match the user table. If inodes may now have
+    /// wrong volume ids, starts the background pass that corrects them.
+    pub(crate) fn sync_with_user_table(&mut self) -> FsResult<()> {
         let user_table = self.read().user_table()?;
         self.kv.set_counter(Counter::UserTable, user_table.version);
         self.kv.set_counter(Counter::Volumes, user_table.volumes.len() as u64);
         let mut new = paths_of(&user_table);
         let mut changed = Vec::new();
-        for (k, v) in self.read().scan_prefix(&[VOLUME_PATH], None, usize::MAX) {
+        for (k, v) in self.read().scan_prefix(&[VOLUME_PATH_TABLE], None, usize::MAX) {
             if new.get(&k) == Some(&v) {
                 new.remove(&k);
             } else {
@@ -262,10 +271,10 @@ impl Ctx<'_> {
             };
             let is_listed = dir.dir.as_ref().is_some_and(Directory::is_complete);
             if is_listed && !self.read().has_entries(dir.id) {
-                dir.volume = self.read().stamp_for(&dir)?;
+                dir.volume = self.read().expected_volume_of(&dir)?;
                 self.save(dir)?;
             } else {
-                self.begin_pass();
+                self.begin_volume_pass();
             }
         }
         Ok(())
@@ -276,33 +285,35 @@ impl Ctx<'_> {
     pub(crate) fn end_grants(&mut self, files: &[InodeId]) -> FsResult<()> {
         for &inode in files {
             if self.read().has_deleted(inode)? {
-                self.notify(Notice::Drop { inode, alloc_limit: FILE_BYTES_MAX })?;
+                self.queue_primary_notice(Notice::Drop { inode, alloc_limit: FILE_BYTES_MAX })?;
             } else if self.read().inode(inode).is_ok() {
-                self.fence(inode)?;
+                self.fence_generation(inode)?;
             }
         }
         Ok(())
     }
 
-    /// Begins the volume pass, from the first inode.
-    pub(crate) fn begin_pass(&mut self) {
+    /// Starts the background pass that corrects the volume ids of all inodes. A running pass starts
+    /// over.
+    pub(crate) fn begin_volume_pass(&mut self) {
         self.kv.set_counter(Counter::StampFrom, 1);
     }
 
-    /// Corrects the stamps of up to `limit` more inodes.
-    pub(crate) fn stamp(&mut self, limit: u32) -> FsResult<()> {
+    /// Continues the background pass that corrects the inodes' volume ids, by up to `limit` inodes.
+    pub(crate) fn update_volume_ids(&mut self, limit: u32) -> FsResult<()> {
         let from = self.read().counter(Counter::StampFrom)?;
         if from == 0 {
             return Ok(());
         }
         let limit = limit.clamp(1, 10_000) as usize;
-        let page = self.read().scan_prefix(&[INODE], Some(&key(INODE, &[&be(from)])), limit);
+        let page =
+            self.read().scan_prefix(&[INODE_TABLE], Some(&key(INODE_TABLE, &[&be(from)])), limit);
         let mut next = 0;
         for (k, _) in &page {
             next = u64_at(k, 1)?;
             // A record that can't be read is skipped: `ebb fsck` reports it.
             let Ok(Some(mut n)) = self.read().find_inode(InodeId(next)) else { continue };
-            if let Ok(volume) = self.read().stamp_for(&n)
+            if let Ok(volume) = self.read().expected_volume_of(&n)
                 && volume != n.volume
             {
                 n.volume = volume;
