@@ -48,42 +48,42 @@ impl Client {
         (&self.client, &self.runtime)
     }
 
-    /// See [`crate::Client::put`].
+    /// Creates or replaces a file in one step. See [`crate::Client::put`].
     pub fn put(&self, path: &str, data: impl Into<Bytes>) -> Result<Meta> {
         self.runtime.block_on(self.client.put(path, data))
     }
 
-    /// See [`crate::Client::put_with`].
+    /// Creates or replaces a file, with the options of [`Put`]. See [`crate::Client::put_with`].
     pub fn put_with(&self, path: &str, data: impl Into<Bytes>, how: Put) -> Result<Meta> {
         self.runtime.block_on(self.client.put_with(path, data, how))
     }
 
-    /// See [`crate::Client::get`].
+    /// Reads a whole file into memory. See [`crate::Client::get`].
     pub fn get(&self, path: &str) -> Result<Bytes> {
         self.runtime.block_on(self.client.get(path))
     }
 
-    /// See [`crate::Client::get_range`].
+    /// Reads a range of a file's bytes. See [`crate::Client::get_range`].
     pub fn get_range(&self, path: &str, range: Range<u64>) -> Result<Bytes> {
         self.runtime.block_on(self.client.get_range(path, range))
     }
 
-    /// See [`crate::Client::get_ranges`].
+    /// Reads several ranges of a file's bytes at once. See [`crate::Client::get_ranges`].
     pub fn get_ranges(&self, path: &str, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
         self.runtime.block_on(self.client.get_ranges(path, ranges))
     }
 
-    /// See [`crate::Client::get_and_delete`].
+    /// Returns a file's content, and removes the file. See [`crate::Client::get_and_delete`].
     pub fn get_and_delete(&self, path: &str) -> Result<Bytes> {
         self.runtime.block_on(self.client.get_and_delete(path))
     }
 
-    /// See [`crate::Client::stat`].
+    /// Returns the metadata of a file or directory. See [`crate::Client::stat`].
     pub fn stat(&self, path: &str) -> Result<Meta> {
         self.runtime.block_on(self.client.stat(path))
     }
 
-    /// See [`crate::Client::wait_for`].
+    /// Waits until a file or directory exists. See [`crate::Client::wait_for`].
     pub fn wait_for(&self, path: &str, timeout: Duration) -> Result<Meta> {
         self.runtime.block_on(self.client.wait_for(path, timeout))
     }
@@ -98,70 +98,71 @@ impl Client {
         self.runtime.block_on(self.client.walk(dir).try_collect())
     }
 
-    /// See [`crate::Client::create_dir`].
+    /// Creates a directory, and its missing parents. See [`crate::Client::create_dir`].
     pub fn create_dir(&self, path: &str) -> Result<()> {
         self.runtime.block_on(self.client.create_dir(path))
     }
 
-    /// See [`crate::Client::delete`].
+    /// Removes a file, or an empty directory. See [`crate::Client::delete`].
     pub fn delete(&self, path: &str) -> Result<()> {
         self.runtime.block_on(self.client.delete(path))
     }
 
-    /// See [`crate::Client::delete_dir`].
+    /// Removes an empty directory. See [`crate::Client::delete_dir`].
     pub fn delete_dir(&self, path: &str) -> Result<()> {
         self.runtime.block_on(self.client.delete_dir(path))
     }
 
-    /// See [`crate::Client::delete_all`].
+    /// Removes a file, or a directory with everything below it. See [`crate::Client::delete_all`].
     pub fn delete_all(&self, path: &str) -> Result<()> {
         self.runtime.block_on(self.client.delete_all(path))
     }
 
-    /// See [`crate::Client::rename`].
+    /// Renames a file or directory. See [`crate::Client::rename`].
     pub fn rename(&self, from: &str, to: &str) -> Result<()> {
         self.runtime.block_on(self.client.rename(from, to))
     }
 
-    /// See [`crate::Client::rename_with`].
+    /// Renames a file or directory; with `if_absent`, fails if `to` exists. See
+    /// [`crate::Client::rename_with`].
     pub fn rename_with(&self, from: &str, to: &str, if_absent: bool) -> Result<()> {
         self.runtime.block_on(self.client.rename_with(from, to, if_absent))
     }
 
-    /// See [`crate::Client::copy`].
+    /// Copies a file. See [`crate::Client::copy`].
     pub fn copy(&self, from: &str, to: &str, how: Put) -> Result<Meta> {
         self.runtime.block_on(self.client.copy(from, to, how))
     }
 
-    /// See [`crate::Client::reader`].
+    /// Opens a file for reading. See [`crate::Client::reader`].
     pub fn reader(&self, path: &str) -> Result<Reader> {
         let reader = self.runtime.block_on(self.client.reader(path))?;
         Ok(Reader { reader, runtime: Arc::clone(&self.runtime) })
     }
 
-    /// See [`crate::Client::writer`].
+    /// Starts writing a new file. See [`crate::Client::writer`].
     pub fn writer(&self, path: &str) -> Result<Writer> {
         self.writer_with(path, Put::default())
     }
 
-    /// See [`crate::Client::writer_with`].
+    /// Starts writing a new file, with the options of [`Put`]. See [`crate::Client::writer_with`].
     pub fn writer_with(&self, path: &str, how: Put) -> Result<Writer> {
         let writer = self.runtime.block_on(self.client.writer_with(path, how))?;
         Ok(Writer { writer, runtime: Arc::clone(&self.runtime) })
     }
 
-    /// See [`crate::Client::begin_job`].
+    /// Begins a job: a directory for temporary data. See [`crate::Client::begin_job`].
     pub fn begin_job(&self, label: &str, hints: JobHints) -> Result<Job> {
         let job = self.runtime.block_on(self.client.begin_job(label, hints))?;
         Ok(Job { job, runtime: Arc::clone(&self.runtime) })
     }
 
-    /// See [`crate::Client::sync`].
+    /// Waits until all puts of this client are durable in the cluster. See [`crate::Client::sync`].
     pub fn sync(&self) -> Result<()> {
         self.runtime.block_on(self.client.sync())
     }
 
-    /// See [`crate::Client::close`].
+    /// Syncs, ends this client's jobs, and disconnects. See [`crate::Client::close`].
     pub fn close(&self) -> Result<()> {
         self.runtime.block_on(self.client.close())
     }
@@ -175,12 +176,12 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// See [`crate::Reader::meta`].
+    /// The file's metadata when it was opened. See [`crate::Reader::meta`].
     pub fn meta(&self) -> &Meta {
         self.reader.meta()
     }
 
-    /// See [`crate::Reader::read_at`].
+    /// Reads a range of bytes, without moving the read position. See [`crate::Reader::read_at`].
     pub fn read_at(&self, range: Range<u64>) -> Result<Bytes> {
         self.runtime.block_on(self.reader.read_at(range))
     }
@@ -207,7 +208,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// See [`crate::Writer::finish`].
+    /// Completes the file, and makes it appear at its path. See [`crate::Writer::finish`].
     pub fn finish(self) -> Result<Meta> {
         self.runtime.block_on(self.writer.finish())
     }
@@ -232,17 +233,17 @@ pub struct Job {
 }
 
 impl Job {
-    /// See [`crate::Job::dir`].
+    /// The path of the job's directory. See [`crate::Job::dir`].
     pub fn dir(&self) -> &str {
         self.job.dir()
     }
 
-    /// See [`crate::Job::keep`].
+    /// Copies a file or directory out of the job. See [`crate::Job::keep`].
     pub fn keep(&self, from: &str, to: &str) -> Result<u64> {
         self.runtime.block_on(self.job.keep(from, to))
     }
 
-    /// See [`crate::Job::end`].
+    /// Ends the job, and removes its files. See [`crate::Job::end`].
     pub fn end(self) -> Result<()> {
         self.runtime.block_on(self.job.end())
     }

@@ -1,4 +1,5 @@
-//! The calls on whole files.
+//! The async [`Client`]: connecting, and the calls that put, get, list, rename and delete whole
+//! files.
 
 use crate::config::Config;
 use crate::file::{MODE, PIECE, Reader, Writer};
@@ -19,16 +20,17 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-/// Entries of one request for names.
+/// Number of directory entries that one listing request asks for.
 const PAGE: u32 = 1_000;
-/// Ranges of one call that are read at a time.
+/// Maximum number of byte ranges that one call of [`Client::get_ranges`] reads at the same time.
 const CONCURRENCY: usize = 16;
-/// Most attempts of a put whose session ends meanwhile.
+/// Maximum number of attempts of a put, if the client's session expires during each attempt.
 const ATTEMPTS: usize = 3;
-/// A put of at most so many bytes sends them with the name. Larger ones go to the data nodes,
-/// whose number can grow with the load.
+/// Maximum size of a put whose bytes are sent to the metadata servers together with the file's
+/// name. Larger files go to the data nodes, whose number can grow with the load.
 const SMALL_BYTES_MAX: usize = 32 << 10;
-/// Pauses of [`Client::wait_for`]. Most look-ups are answered by this client's cache.
+/// The first pause between the polls of [`Client::wait_for`]. It doubles up to the maximum below.
+/// Polling is cheap, because this client's cache answers most look-ups.
 const WAIT_MIN: Duration = Duration::from_micros(200);
 const WAIT_MAX: Duration = Duration::from_millis(10);
 
@@ -42,7 +44,8 @@ pub(crate) struct Inner {
     pub(crate) runtime: Handle,
     pid: u32,
     is_closed: AtomicBool,
-    /// Each running [`Client::get_and_delete`] has a read lock, so that a close can wait for them.
+    /// Each running [`Client::get_and_delete`] holds this lock for reading. A close takes it for
+    /// writing, and so waits until those calls have finished.
     pub(crate) taking: Arc<tokio::sync::RwLock<()>>,
 }
 
@@ -57,12 +60,13 @@ impl std::fmt::Debug for Client {
 pub struct Put {
     /// Fail with [`ErrorKind::AlreadyExists`] if the file exists, instead of replacing it.
     pub if_absent: bool,
-    /// Replace only this version. Otherwise fail with [`ErrorKind::Changed`], or with
-    /// [`ErrorKind::NotFound`] if there is no file. Overrides `if_absent`.
+    /// Replace the file only if it still has this version. Otherwise fail with
+    /// [`ErrorKind::Changed`], or with [`ErrorKind::NotFound`] if there is no file. Overrides
+    /// `if_absent`.
     pub if_version: Option<Version>,
-    /// Wait until the file is durable. Without this, a put of at most 32 KiB is lost if this
-    /// process dies within 0.2 s. It does not wait for S3: only a put in a directory with
-    /// `user.ebb.durability=through` does, with or without this.
+    /// Wait until the file is durable in the cluster. Without this option, a put of at most 32 KiB
+    /// is lost if this process dies within 0.2 s. The option doesn't wait for S3. Only a put in a
+    /// directory with `user.ebb.durability=through` waits for S3, with or without this option.
     pub sync: bool,
 }
 
@@ -75,7 +79,8 @@ impl Put {
         }
     }
 
-    /// The error of a condition that doesn't hold.
+    /// Converts the error of a put at `path`. If `if_version` was set and the file has another
+    /// version, the result is [`ErrorKind::Changed`].
     pub(crate) fn refused(&self, path: &str, e: ClientError) -> Error {
         match (&e, self.if_version) {
             (ClientError::Fs(FsError::Exists), Some(version)) => Error::new(
@@ -128,8 +133,8 @@ impl Client {
         })))
     }
 
-    /// The file system by inode. Fails after the close, and in a forked child, which must not use
-    /// its parent's connections.
+    /// Returns the underlying inode-level file system. Fails after the client was closed, and in a
+    /// forked child, which must not use its parent's connections.
     pub(crate) fn fs(&self) -> Result<&FileSystem> {
         let why = match (self.0.pid == std::process::id(), self.0.is_closed.load(Ordering::Acquire))
         {
@@ -185,7 +190,8 @@ impl Client {
                 writer.finish().await
             };
             match put.await {
-                // The session ended before the file had a name, so the file is gone.
+                // ESTALE: the session expired before the new file got its name, so the file is
+                // gone. The put starts again.
                 Err(e) if e.errno() == ESTALE && how.if_version.is_none() => {
                     if attempt == ATTEMPTS {
                         return Err(e);
@@ -243,7 +249,8 @@ impl Client {
     /// yields [`ErrorKind::NotFound`]. Changes during the listing may or may not show.
     pub fn list(&self, dir: &str) -> impl Stream<Item = Result<Meta>> + Send + 'static + use<> {
         let (client, dir) = (self.clone(), trimmed(dir).to_owned());
-        // The next page begins after this name; `None`: there is none.
+        // The last element of the state is the name after which the next page begins. It is `None`
+        // after the last page.
         let state = (client, dir, None::<InodeId>, Some(Vec::new()));
         let pages = stream::try_unfold(state, async |(client, dir, inode, after)| {
             let Some(after): Option<Vec<u8>> = after else { return Ok::<_, Error>(None) };
@@ -276,7 +283,8 @@ impl Client {
         let all = stream::try_unfold((self.clone(), open), async |(client, mut open)| {
             while let Some(last) = open.last_mut() {
                 let next = match last.try_next().await {
-                    // Another client has removed or replaced this subdirectory.
+                    // Another client has removed or replaced this subdirectory during the
+                    // traversal. It is treated as empty.
                     Err(e) if open.len() > 1 && matches!(e.errno(), ENOENT | ENOTDIR | ESTALE) => {
                         None
                     }
@@ -324,7 +332,8 @@ impl Client {
         Ok(at)
     }
 
-    /// The directory in which a path is, and the last name. Creates missing directories.
+    /// Returns the parent directory of `path`, and the path's last component. Creates the missing
+    /// directories.
     pub(crate) async fn place(&self, path: &str) -> Result<(Attr, Vec<u8>)> {
         let (fs, on) = (self.fs()?, Error::on(path));
         match fs.resolve_parent(path.as_bytes()).await {
@@ -334,7 +343,8 @@ impl Client {
                 let dir = String::from_utf8_lossy(&parts.join(&b'/')).into_owned();
                 match self.directory(&dir).await {
                     Ok(dir) => Ok((dir, name)),
-                    // A mkdir in `.ebb/jobs` is refused, so the job has ended.
+                    // EPERM comes from a mkdir directly in `.ebb/jobs`. So the missing directory
+                    // was that of a job, which has ended.
                     Err(refused) if refused.errno() == EPERM => {
                         Err(Error::new(ErrorKind::NotFound, format!("{path}: its job has ended")))
                     }
@@ -426,7 +436,7 @@ impl Client {
     /// Syncs, ends this client's jobs, and disconnects. Later calls fail, on all clones.
     ///
     /// Dropping a client does not sync, so its last puts may be lost. The cluster notices after 30
-    /// to 40 s that it is gone.
+    /// to 40 s that the client is gone.
     pub async fn close(&self) -> Result<()> {
         let fs = self.fs()?;
         let _none_is_taken = self.0.taking.write().await;
@@ -434,8 +444,8 @@ impl Client {
         fs.close().await.map_err(Error::on("close"))
     }
 
-    /// Like [`Self::close`] without its sync, so it takes one request. Puts without [`Put::sync`]
-    /// since the last [`Self::sync`] may be lost.
+    /// Disconnects like [`Self::close`], but doesn't sync, and so takes only one request. Puts
+    /// without [`Put::sync`] since the last [`Self::sync`] may be lost.
     pub async fn disconnect(&self) -> Result<()> {
         let fs = self.fs()?;
         let _none_is_taken = self.0.taking.write().await;
@@ -450,7 +460,7 @@ fn entry(dir: &str, entry: &DirEntry) -> Meta {
     Meta::new(path, &entry.attr)
 }
 
-/// A random number for a name.
+/// A random number, for the names of temporary files.
 pub(crate) fn random() -> Result<u64> {
     getrandom::u64().map_err(|e| Error::new(ErrorKind::Other, format!("no random bytes: {e}")))
 }

@@ -1,4 +1,4 @@
-//! Where the cluster is.
+//! The client's configuration: the addresses of the metadata servers, and the key or token.
 
 use crate::{Error, ErrorKind, Result};
 use ebb_client::Credential;
@@ -19,18 +19,18 @@ pub struct Config {
     pub(crate) timeout: Duration,
 }
 
-/// Arguments of [`Config::find`], each in place of an environment variable.
+/// The arguments of [`Config::find`]. Each field that is set overrides an environment variable.
 #[derive(Clone, Default)]
 pub struct Lookup {
-    /// Overrides `EBB_CLUSTER`.
+    /// The metadata servers, as `host:port[,…]`. Overrides `EBB_CLUSTER`.
     pub cluster: Option<String>,
-    /// Overrides `EBB_DIR`.
+    /// The directory of a local cluster. Overrides `EBB_DIR`.
     pub directory: Option<PathBuf>,
-    /// Overrides `EBB_TOKEN`.
+    /// The text of a token. Overrides `EBB_TOKEN`.
     pub token: Option<String>,
-    /// Overrides `EBB_TOKEN_FILE`.
+    /// The path of a file with a token. Overrides `EBB_TOKEN_FILE`.
     pub token_file: Option<PathBuf>,
-    /// Overrides `EBB_KEY_FILE`.
+    /// The path of a file with the cluster key. Overrides `EBB_KEY_FILE`.
     pub key_file: Option<PathBuf>,
 }
 
@@ -38,7 +38,7 @@ pub struct Lookup {
 pub enum Secret {
     /// The cluster key, for [`Config::with_key`].
     Key(String),
-    /// A token, for [`Config::with_token`], and its file if it has one.
+    /// A token for [`Config::with_token`], and the path of the file that it was read from, if any.
     Token(String, Option<PathBuf>),
 }
 
@@ -47,7 +47,8 @@ fn no_cluster(text: String) -> Error {
 }
 
 impl Config {
-    /// A cluster by its metadata servers, `host:port[,…]`, and a file with its key.
+    /// Configures a client from the metadata servers' addresses, `host:port[,…]`, and a file with
+    /// the cluster key.
     ///
     /// `ebb up` keeps the key in `~/.ebb/key` by default.
     pub fn new(servers: &str, key_file: impl AsRef<Path>) -> Result<Self> {
@@ -64,14 +65,15 @@ impl Config {
         Self::with(servers, key.into())
     }
 
-    /// A cluster by its metadata servers, `host:port[,…]`, and a token of `ebb token create`.
+    /// Configures a client from the metadata servers' addresses, `host:port[,…]`, and a token from
+    /// `ebb token create`.
     pub fn with_token(servers: &str, token: &str) -> Result<Self> {
         let token = Token::of_text(token).map_err(|e| Error::of_secret(e.to_string()))?;
         Self::with(servers, token.into())
     }
 
-    /// Like [`Self::with_token`], with a file that has the token. The file is read again when the
-    /// token has ended, so another program can renew it.
+    /// Like [`Self::with_token`], but reads the token from a file. The file is read again when the
+    /// token has expired, so another program can renew the token.
     pub fn with_token_file(servers: &str, file: impl AsRef<Path>) -> Result<Self> {
         Self::with(servers, Credential::of_token_file(file.as_ref()).map_err(Error::of_secret)?)
     }
@@ -86,7 +88,7 @@ impl Config {
         Ok(Self { servers, credential, label, timeout: Duration::from_secs(60) })
     }
 
-    /// The cluster that `ebb up --dir DIR` runs on this machine.
+    /// Configures a client for the cluster that `ebb up --dir DIR` runs on this machine.
     pub fn of_directory(dir: impl AsRef<Path>) -> Result<Self> {
         Self::new(&Self::servers_in(dir.as_ref())?, dir.as_ref().join("key"))
     }
@@ -115,9 +117,9 @@ impl Config {
         Self::find(Lookup::default())
     }
 
-    /// Like [`Self::from_env`], but the fields of `given` come first. A given cluster or directory
-    /// overrides both `EBB_CLUSTER` and `EBB_DIR`, and a given secret all secrets of the
-    /// environment.
+    /// Finds the cluster like [`Self::from_env`], but the fields of `given` take precedence over
+    /// the environment. A given cluster or directory overrides both `EBB_CLUSTER` and `EBB_DIR`. A
+    /// given key or token overrides all keys and tokens of the environment.
     pub fn find(given: Lookup) -> Result<Self> {
         let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
         let text = |name| set(name).map(|value| value.to_string_lossy().into_owned());
@@ -149,7 +151,8 @@ impl Config {
         self.servers.join(",")
     }
 
-    /// The secret, for a worker that must connect, too.
+    /// Returns the key or token, so that it can be passed to a worker process that must connect,
+    /// too.
     pub fn secret(&self) -> Secret {
         match &self.credential {
             Credential::Token { token, file } => Secret::Token(token.text(), file.clone()),
@@ -157,7 +160,7 @@ impl Config {
         }
     }
 
-    /// The name of this client in `ebb status`.
+    /// Sets the name under which `ebb status` shows this client.
     #[must_use]
     pub fn label(mut self, label: impl Into<String>) -> Self {
         self.label = label.into();

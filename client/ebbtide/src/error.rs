@@ -33,7 +33,7 @@ pub enum ErrorKind {
     Invalid,
     /// The data nodes are full, or a quota is used up.
     NoSpace,
-    /// The token doesn't allow it, has ended, or was revoked.
+    /// The client's token doesn't allow the call, has expired, or was revoked.
     Denied,
     /// No cluster was found or reached, the key is wrong, or the cluster has another wire version.
     NoCluster,
@@ -43,7 +43,7 @@ pub enum ErrorKind {
     /// The connection was lost during a change. Check whether the change happened before you repeat
     /// it.
     MayHaveHappened,
-    /// Something else; the text says what.
+    /// Any other failure. The error's message has the details.
     Other,
 }
 
@@ -66,12 +66,14 @@ impl Error {
         Self { kind, errno, text: text.into() }
     }
 
-    /// A key or token that can't be used. As with a wrong key, the number is EACCES.
+    /// The error for a key or token that is malformed or can't be read. As for a wrong key, the
+    /// errno is EACCES.
     pub(crate) fn of_secret(text: String) -> Self {
         Self { kind: ErrorKind::NoCluster, errno: nix::libc::EACCES, text }
     }
 
-    /// The error of a call on a path.
+    /// Returns a function that converts an error of the inode-level client into an [`Error`] whose
+    /// message names `path`.
     pub(crate) fn on(path: &str) -> impl Fn(ClientError) -> Self + '_ {
         move |e| {
             let kind = match &e {

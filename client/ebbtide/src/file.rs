@@ -12,12 +12,14 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncSeek, AsyncWrite, ReadBuf};
 use tokio_util::sync::ReusableBoxFuture;
 
-/// Most bytes that one poll writes.
+/// Maximum number of bytes that are passed to the write buffer in one step, such as one
+/// `poll_write`.
 pub(crate) const PIECE: usize = 4 << 20;
 /// Permission bits of new files.
 pub(crate) const MODE: u32 = 0o644;
 
-/// A call that one poll has begun, and later polls continue.
+/// The future of a read, write or flush that one poll of `AsyncRead` or `AsyncWrite` has started,
+/// and that later polls continue.
 type PendingCall<T> = ReusableBoxFuture<'static, Result<T>>;
 
 /// An open file, with tokio's `AsyncRead` and `AsyncSeek`. If the file is replaced, this still
@@ -26,12 +28,12 @@ pub struct Reader {
     file: Opened,
     meta: Meta,
     at: u64,
-    /// Bytes that were read, and not taken yet.
+    /// Bytes that were fetched from the file, but not yet returned to the caller of `poll_read`.
     rest: Bytes,
     reading: Option<PendingCall<Bytes>>,
 }
 
-/// A handle that is closed when this is dropped.
+/// Owns the handle of an open file, and closes the file when dropped.
 struct Opened {
     client: Client,
     handle: FileHandle,
@@ -42,10 +44,12 @@ impl Drop for Opened {
     fn drop(&mut self) {
         let Ok(fs) = self.client.fs().cloned() else { return };
         let (handle, path) = (self.handle, std::mem::take(&mut self.path));
-        // Most releases need no request, and so no task.
+        // `begin` runs the release on this thread, and spawns a task only if it has to wait. Most
+        // releases need no request.
         ebb_client::begin(&self.client.0.runtime, async move {
             match fs.release(handle).await {
-                // The client was closed, with all its files.
+                // `BadHandle` is no error here: the client was closed, which has closed all its
+                // files.
                 Ok(()) | Err(ClientError::BadHandle) => {}
                 Err(e) => tracing::warn!(path, error = %e, "closing a file"),
             }
@@ -161,8 +165,8 @@ impl AsyncSeek for Reader {
 
 /// A file that is being written, with tokio's `AsyncWrite`.
 ///
-/// Only [`Self::finish`] makes it appear at its path; `flush` and `shutdown` don't. Dropping the
-/// writer discards the file.
+/// Only [`Self::finish`] makes the file appear at its path; `flush` and `shutdown` don't. Dropping
+/// the writer discards the file.
 pub struct Writer {
     file: Opened,
     dir: InodeId,
@@ -222,7 +226,8 @@ impl Writer {
 }
 
 impl Client {
-    /// Puts a copy of a file, in one step. The bytes pass through this client.
+    /// Copies the file `from` to `to`, where the copy appears in one step. The bytes pass through
+    /// this client.
     pub async fn copy(&self, from: &str, to: &str, how: Put) -> Result<Meta> {
         let (reader, writer) = (self.reader(from).await?, self.writer_with(to, how).await?);
         let copied = self.fs()?.copy_content(reader.file.handle, writer.file.handle).await;
@@ -249,7 +254,8 @@ impl AsyncWrite for Writer {
         let fs = this.file.client.fs()?;
         let tried = fs.try_write(this.file.handle, this.written, data);
         if tried.map_err(Error::on(&this.file.path))?.is_none() {
-            // The buffer is full. The next call waits for this write.
+            // The write buffer is full. The data is accepted anyway, and written by a future that
+            // the next poll or `finish` waits for.
             let (fs, handle, at) = (fs.clone(), this.file.handle, this.written);
             let (data, path) = (Bytes::copy_from_slice(data), this.file.path.clone());
             this.writing = Some(PendingCall::new(async move {

@@ -9,8 +9,9 @@ use std::time::Duration;
 /// Workers need only the path, [`Self::dir`], and any client or mount. When the job ends, its files
 /// are removed: save results with [`Self::keep`] first.
 ///
-/// Its files go to S3 only if the data nodes can't keep them. By default each has one copy. If that
-/// data node is unreachable for 10 s, the file is lost: reads fail until it is written again.
+/// A job's files go to S3 only if the data nodes can't keep them. By default each file has one
+/// copy. If the data node with that copy is unreachable for 10 s, the file is lost: reads fail
+/// until the file is written again.
 ///
 /// ```no_run
 /// # async fn example(client: ebbtide::Client) -> ebbtide::Result<()> {
@@ -23,8 +24,8 @@ use std::time::Duration;
 /// # }
 /// ```
 ///
-/// Dropping this does not end the job. Without [`Self::end`], it ends when the client that began it
-/// is closed, or 30 to 40 s after that client crashes or is cut off from the cluster.
+/// Dropping a `Job` does not end the job. Without [`Self::end`], the job ends when the client that
+/// began it is closed, or 30 to 40 s after that client crashes or is cut off from the cluster.
 #[derive(Debug)]
 pub struct Job {
     client: Client,
@@ -46,8 +47,9 @@ impl Client {
         Ok(Job { client: self.clone(), number: info.number, dir })
     }
 
-    /// The job whose directory is `dir`, for a worker. This sends no request, and the job's holder
-    /// stays the same. Fails with [`ErrorKind::Invalid`] if `dir` is no [`Job::dir`].
+    /// Returns the existing job whose directory is `dir`, for use in a worker. Sends no request,
+    /// and the job's lifetime stays tied to the client that holds it. Fails with
+    /// [`ErrorKind::Invalid`] if `dir` doesn't have the form of [`Job::dir`].
     pub fn job_at(&self, dir: &str) -> Result<Job> {
         let dir = dir.trim_matches('/');
         let name = dir.strip_prefix(".ebb/jobs/").filter(|name| !name.contains('/'));
@@ -59,7 +61,7 @@ impl Client {
 }
 
 impl Job {
-    /// The path of its directory: `.ebb/jobs/LABEL-NUMBER`, without a slash at either end.
+    /// The path of the job's directory: `.ebb/jobs/LABEL-NUMBER`, without a slash at either end.
     pub fn dir(&self) -> &str {
         &self.dir
     }
@@ -81,8 +83,9 @@ impl Job {
 
     /// Ends the job. When this returns, its path is gone; its files are removed in the background.
     pub async fn end(self) -> Result<()> {
-        // Checks that the directory exists, because the number alone may be another job's: in a
-        // later cluster, or after `Client::job_at`.
+        // Checks that the job's directory exists. The job is ended by its number alone, and that
+        // number may belong to another job: after the cluster was restarted, or if `Client::job_at`
+        // got a wrong path.
         self.client.stat(&self.dir).await?;
         // Queued puts are sent first. After the job's end they would be refused, and count as lost.
         let _ = self.client.fs()?.sync_names().await;

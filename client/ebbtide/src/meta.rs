@@ -15,7 +15,8 @@ pub struct Meta {
     pub size: u64,
     /// When the file was last written.
     pub modified: SystemTime,
-    /// Changes whenever the file or its attributes change.
+    /// Identifies this version of the file. It changes whenever the file's content or attributes
+    /// change.
     pub version: Version,
     /// Whether S3 has the whole file. Otherwise only the cluster has its latest changes.
     /// Always false in a job.

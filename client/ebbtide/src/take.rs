@@ -1,5 +1,5 @@
-//! [`Client::get_and_delete`]. It has several steps, so a task does them: the caller may be
-//! cancelled between any two.
+//! Implements [`Client::get_and_delete`], which renames, reads and unlinks a file. A spawned task
+//! does these steps, so that they are completed or undone even if the caller is cancelled.
 
 use crate::client::{Client, Put, random};
 use crate::{Error, ErrorKind, Result};
@@ -10,12 +10,13 @@ use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// The content, and a channel on which the caller confirms that it has it.
+/// What the task of `get_and_delete` sends to its caller: the file's content, and a channel on
+/// which the caller confirms that it has received the content.
 type Taken = Result<(Bytes, oneshot::Sender<()>)>;
 
 impl Client {
-    /// Takes a file: returns its content, and removes it. Of several callers, one gets it, the
-    /// others get [`ErrorKind::NotFound`].
+    /// Returns a file's content, and removes the file. If several callers do this at once, one gets
+    /// the content, and the others get [`ErrorKind::NotFound`].
     ///
     /// If the call is cancelled, the file is back a moment later, unless a new file has its name by
     /// then. If this process dies meanwhile, the file may be left beside its old name, as
@@ -45,7 +46,8 @@ impl Client {
         if confirmed.await.is_ok() {
             return;
         }
-        // The caller was cancelled during the removal.
+        // The caller was cancelled after the file was unlinked, and never got the content. So the
+        // file is put back.
         let how = Put { if_absent: true, sync: true, ..Put::default() };
         if let Err(e) = self.put_with(path, content, how).await {
             tracing::warn!(path, error = %e, "cannot put a file back after a cancelled take");
@@ -65,7 +67,8 @@ impl Client {
             Err(e) => e,
         };
         let back = match fs.rename(dir, &taken, dir, &name, RENAME_NOREPLACE).await {
-            // A new file has the name, so the cancelled call has had its effect.
+            // The file can't get its name back, because a new file has that name. The new file
+            // would have replaced it anyway, so it is deleted.
             Err(ClientError::Fs(FsError::Exists)) if matches!(error, ClientError::Interrupted) => {
                 fs.unlink(dir, &taken).await
             }

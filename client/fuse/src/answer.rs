@@ -1,4 +1,5 @@
-//! Replies to the kernel, and records of them ([`crate::versions`], [`crate::kernel_cache`]).
+//! Builds the replies that give the kernel an inode or an open file, and records what the kernel
+//! caches from them ([`crate::versions`], [`crate::kernel_cache`]).
 
 use crate::connection::Reply;
 use crate::convert::{caches, open_flags};
@@ -9,8 +10,8 @@ use ebb_client::{Attr, ClientError, FileHandle, FileKind, InodeId, OpenedFile, R
 use std::time::Duration;
 
 impl Shared {
-    /// Records an inode that the kernel gets under a name in the node `parent`, and returns its
-    /// node.
+    /// Records that the kernel is about to get the inode `a` under `name` in the directory with the
+    /// FUSE node id `parent`. Returns the node id for the reply.
     pub(crate) fn node_of(&self, a: &Attr, parent: u64, name: &[u8]) -> u64 {
         let node = match name {
             b"." => parent,
@@ -29,7 +30,8 @@ impl Shared {
         if a.kind == FileKind::Directory { self.nodes.record(a) } else { self.versions.record(a) }
     }
 
-    /// Replies with an inode that was looked up or created by a name in a node.
+    /// Replies to a request that has looked up or created `name` in the directory with the FUSE
+    /// node id `parent`. `what` names the request in the log.
     pub(crate) fn entry(
         &self,
         what: &str,
@@ -67,8 +69,8 @@ impl Shared {
         }
     }
 
-    /// Replies with a new file that was opened with `flags`. `name` is `None` for a file without a
-    /// name.
+    /// Replies to CREATE or TMPFILE with the new file, which was opened with `flags`. `name` is
+    /// `None` for O_TMPFILE.
     pub(crate) async fn created(
         &self,
         what: &str,
@@ -97,11 +99,13 @@ impl Shared {
         self.release_unless(is_taken, attr.inode, handle).await;
     }
 
-    /// Closes a file if the kernel has not taken it, because a signal has ended the open.
+    /// Closes a newly opened file if the kernel did not accept the reply to the open (`!is_taken`),
+    /// for example after a signal. The kernel would never release that file.
     pub(crate) async fn release_unless(&self, is_taken: bool, inode: InodeId, file: FileHandle) {
         if !is_taken {
             self.models.closing(inode, file).await;
-            // No program has written to it, so an error doesn't matter.
+            // No program has written through this handle, so an error of the release doesn't
+            // matter.
             let _ = self.fs.release(file).await;
         }
     }
@@ -133,8 +137,9 @@ impl Shared {
         Ok(file)
     }
 
-    /// The flags for the reply to an open with `flags`: whether the kernel uses its pages, and may
-    /// keep them. Old attributes are dropped.
+    /// Computes the FOPEN flags for the reply to an open: whether the kernel bypasses its page
+    /// cache, and whether it may keep the file's cached pages. Also invalidates the kernel's
+    /// attributes if they are outdated.
     pub(crate) async fn at_open(&self, a: &Attr, file: FileHandle, flags: i32) -> u32 {
         let write = open_flags(flags).write;
         let at = self.versions.opened(a, Some(file), write);
@@ -146,7 +151,7 @@ impl Shared {
     }
 }
 
-/// The attributes, if the inode has not been removed.
+/// Returns the attributes, or ESTALE if the inode has no name left.
 pub(crate) fn unless_unlinked(a: Attr) -> Result<Attr> {
     if a.nlink == 0 { Err(ClientError::Stale) } else { Ok(a) }
 }

@@ -12,29 +12,35 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
-/// Interval at which the signals of an interrupted caller are read.
+/// After the kernel has interrupted a request, the calling thread's pending signals are read from
+/// /proc at this interval.
 const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Interval at which the signals of callers of direct reads and writes are read.
+/// Interval at which the threads that wait in O_DIRECT reads and writes are checked for signals.
+/// The kernel sends no interrupt for such requests.
 const DIRECT_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// A signal that asks a program to stop ends a call only after the call has run for this time.
+/// Minimum age of a call before SIGINT, SIGTERM, SIGHUP or SIGQUIT makes it fail. Faster calls
+/// complete normally.
 const STOP_AFTER: Duration = Duration::from_millis(100);
-/// The same delay for SIGALRM, SIGUSR1 and SIGUSR2. Also the delay before a signal ends a close,
-/// because a killed program's writes should be committed when its parent learns of its end.
+/// Minimum age of a call before SIGALRM, SIGUSR1 or SIGUSR2 makes it fail. Also the minimum age
+/// before any signal ends a close, so that a killed program's writes are usually committed when its
+/// parent learns of its exit.
 const OTHER_AFTER: Duration = Duration::from_secs(1);
-/// The same delay for a caller in another PID namespace, such as a pod, whose signals can't be
-/// read. The signal may be harmless, so the delay covers a failover and the start of a node.
+/// Minimum age of an interrupted call before it fails, if the caller's signals can't be read
+/// because it is in another PID namespace, such as a pod. The signal may be harmless, so this delay
+/// covers a failover and the start of a data node.
 const UNKNOWN_AFTER: Duration = Duration::from_secs(20);
 /// How long an interrupted call waits to learn whether its change was made. Then it gets EIO.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What a request waits for.
+/// The kind of wait that a kernel request is in. It decides which signals interrupt the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Wait {
-    /// A lock. After EINTR, the kernel restarts this call if the program wants that.
+    /// A blocking request for a file lock. After EINTR, the kernel restarts the call if the program
+    /// wants that.
     Lock,
     Close,
-    /// A read into the page cache. If it failed, a program that maps the file would get a memory
-    /// fault.
+    /// A read that fills the page cache. Only a fatal signal interrupts it, because a failure would
+    /// give a program that maps the file a memory fault.
     Pages,
     /// A read or write with O_DIRECT. The kernel reports no signal, and not even SIGKILL ends its
     /// wait.
@@ -50,14 +56,16 @@ struct Pending {
     wait: Wait,
 }
 
-/// The device, and its requests without a reply, by their numbers.
+/// The open /dev/fuse of a mount, and the kernel's requests that have no reply yet, keyed by their
+/// unique ids.
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) device: Device,
     pending: Mutex<HashMap<u64, Pending>>,
 }
 
-/// The reply that a request is still owed. If it is dropped unsent, the request gets EIO.
+/// The obligation to answer one kernel request. If it is dropped without a reply, the request gets
+/// EIO.
 #[derive(Debug)]
 pub(crate) struct Reply {
     connection: Arc<Connection>,
@@ -75,7 +83,8 @@ impl Connection {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records a request.
+    /// Records a kernel request as unanswered, so that it can be interrupted. Returns the [`Reply`]
+    /// with which to answer it.
     pub(crate) fn begin(self: &Arc<Self>, request: &Request<'_>) -> Reply {
         let (unique, thread) = (request.unique, request.thread);
         let call = SystemCall::new(unique & !RESENT, request.is_resent());
@@ -93,12 +102,13 @@ impl Connection {
         Reply { connection: Arc::clone(self), unique, call, is_sent: false }
     }
 
-    /// The numbers and calls of the requests without a reply.
+    /// The unique id and the system call of each kernel request that has no reply yet.
     pub(crate) fn unanswered(&self) -> Vec<(u64, Arc<SystemCall>)> {
         self.pending().iter().map(|(unique, p)| (*unique, Arc::clone(&p.call))).collect()
     }
 
-    /// Interrupts direct reads and writes in place of the kernel, as long as the connection exists.
+    /// Polls the threads that wait in O_DIRECT reads and writes for signals, and interrupts their
+    /// requests, because the kernel doesn't. Runs as long as the connection exists.
     pub(crate) async fn interrupt_direct(connection: Weak<Self>) {
         loop {
             tokio::time::sleep(DIRECT_POLL_INTERVAL).await;
@@ -142,8 +152,9 @@ impl Connection {
             }
             let Some(had_no_effect) = call.upgrade().map(|call| call.interrupt()) else { return };
             if !had_no_effect {
-                // Waits for the cancel's result. A call for a lock waits as long as no signal ends
-                // it, because the kernel would restart it anyway.
+                // A change is under way, so this waits briefly to learn whether it was made or
+                // cancelled. A request for a file lock keeps waiting unless the signal would also
+                // end other calls, because the kernel would restart that request anyway.
                 while is_pending() && {
                     tokio::time::sleep(CANCEL_TIMEOUT).await;
                     wait == Wait::Lock && ends_after(signals_of(thread), Wait::Other).is_none()
@@ -168,8 +179,8 @@ fn signals_of(thread: u32) -> Option<u64> {
     Some((mask("SigPnd:")? | mask("ShdPnd:")?) & !mask("SigBlk:")?)
 }
 
-/// The age of a call from which these signals end it. `None`: they never do. Any signal that kills
-/// its process is pending as SIGKILL.
+/// The minimum age at which a call is interrupted, given its thread's pending `signals`. `None`:
+/// these signals never interrupt it. The kernel shows any fatal signal as a pending SIGKILL.
 fn ends_after(signals: Option<u64>, wait: Wait) -> Option<Duration> {
     use libc::{SIGALRM, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
     let Some(signals) = signals else { return Some(UNKNOWN_AFTER) };
@@ -199,7 +210,7 @@ impl Reply {
         self.send(Err(errno));
     }
 
-    /// Replies with an error's number. `what` is the request, for the log.
+    /// Replies with the errno of `e`, and logs the error. `what` names the request in the log.
     pub(crate) fn fail(self, what: &str, e: &ClientError) {
         self.error(errno(what, e));
     }

@@ -4,13 +4,15 @@ use crate::kernel::open;
 use ebb_client::{ClientError, FileKind, OpenFlags};
 use ebb_metaplane_protocol::FsError;
 
-/// The error's number. Errors that a user should know of are logged here, once.
+/// Returns the errno for the kernel's reply, and logs the error. `what` names the request. Errors
+/// that a user should know of are logged only here.
 pub(crate) fn errno(what: &str, e: &ClientError) -> i32 {
     match (e, e.errno()) {
-        // This can happen very often: an extended attribute is too large, or the metadata server's
-        // disk is full, which that server reports itself.
+        // Logged only at debug level, because this error can be very frequent: an extended
+        // attribute is too large, or the metadata server's disk is full, which that server reports
+        // itself.
         (ClientError::Fs(FsError::NoSpace), n) => tracing::debug!(what, errno = n, "refused"),
-        // Programs show only the number, so the reason is logged.
+        // Programs show only "Operation not permitted", so the reason is logged as a warning.
         (ClientError::Fs(FsError::NotPermitted(why)), _) => tracing::warn!(what, why, "refused"),
         (_, libc::EIO | libc::ENOSPC | libc::EACCES) => tracing::error!(what, error = %e, "failed"),
         (_, n) => tracing::debug!(what, errno = n, error = %e, "refused"),
@@ -31,8 +33,8 @@ pub(crate) fn appends(flags: i32) -> bool {
     flags & libc::O_APPEND != 0
 }
 
-/// Open flags for the kernel's cache. Files for appending bypass it, because the kernel doesn't
-/// know their end.
+/// The FOPEN flags for the reply to an open with `flags`. A file that is opened for appending
+/// bypasses the page cache, because the kernel doesn't know at which offset the writes will land.
 pub(crate) fn caches(flags: i32) -> u32 {
     match appends(flags) && flags & libc::O_ACCMODE != libc::O_RDONLY {
         true => open::DIRECT_IO,

@@ -12,26 +12,28 @@ use crate::stats::Call;
 use ebb_client::{Attr, DirEntry, FileKind, InodeId, KnownPart, Note, Result};
 use std::sync::Arc;
 
-/// Entries of a page.
+/// Number of directory entries that one request to the metadata plane fetches.
 const PAGE: u32 = 1000;
-/// Offset of the first entry.
+/// The directory offset of the first real entry, after `.` and `..`.
 const FIRST: u64 = 2;
 
 #[derive(Default)]
 pub(crate) struct DirStream {
-    /// For each page read so far: the position of its first entry, and the name before that entry.
+    /// For each page of entries that was read so far: the directory offset of its first entry, and
+    /// the name before that entry. A seek backwards restarts from one of these.
     starts: Vec<(u64, Vec<u8>)>,
-    /// Position of the first entry of `page`. `None`: no page was read yet.
+    /// The directory offset of the first entry of `page`. `None`: no page was read yet.
     first: Option<u64>,
     page: Vec<DirEntry>,
     end: bool,
-    /// The names of `page` in the journal. The next server continues after the last name that the
-    /// kernel has taken.
+    /// The journal's copy of the names in `page`. With it, the mount's next server process
+    /// continues the listing after the last name that the kernel has received.
     note: Option<Note>,
 }
 
 impl DirStream {
-    /// Restores a stream of an earlier process. A new page may begin after any of the saved names.
+    /// Restores an open directory of the mount's previous server process from its journaled
+    /// `names`, so that the listing can continue after any of them.
     pub(crate) fn inherited(first: u64, names: &[u8], note: Note) -> Self {
         let names = names.split_inclusive(|b| *b == 0).map(|name| name[..name.len() - 1].to_vec());
         Self { starts: (first..).zip(names).collect(), note: Some(note), ..Self::default() }
@@ -130,7 +132,7 @@ impl Shared {
         });
     }
 
-    /// Those of `.` and `..` whose position is `offset` or later.
+    /// The entries `.` and `..`, as far as a listing from `offset` includes them.
     async fn dots(&self, dir: InodeId, offset: u64) -> Result<Vec<(&'static [u8], InodeId)>> {
         let parent = match self.nodes.parent(dir) {
             _ if offset >= FIRST => return Ok(Vec::new()),
@@ -138,7 +140,8 @@ impl Shared {
             Some(parent) => parent,
             None => match self.fs.parent(dir).await {
                 Ok(parent) => parent.inode,
-                // A token can't ask for the parent of its volume.
+                // A client with a token may not ask for the parent of its volume. Then `..` is the
+                // directory itself.
                 Err(e) if e.errno() == libc::EACCES => dir,
                 Err(e) => return Err(e),
             },
@@ -155,14 +158,16 @@ impl Shared {
         mut listing: Listing,
         reply: Reply,
     ) {
-        // Holds invalidations back until the kernel has the reply.
+        // The guard delays cache invalidations until the kernel has this reply, so that the reply
+        // can't bring back outdated attributes.
         let (turn, dir, mut next) = (self.kernel.turn(), InodeId::of_number(node), offset + 1..);
         let mut after = || next.next().unwrap_or_default();
         for (name, inode) in dots {
             listing.add(name, after(), inode.number(), Some(FileKind::Directory), || None);
         }
         for DirEntry { name, attr, known } in entries {
-            // S3's listing shows no attributes, and not always the kind.
+            // For an entry that is known only from S3's listing, the attributes and sometimes the
+            // file type are unknown. The kernel then gets only the name.
             let kind = (*known != KnownPart::Name).then_some(attr.kind);
             let entry = || {
                 let node = (*known == KnownPart::Attrs).then(|| self.node_of(attr, node, name))?;

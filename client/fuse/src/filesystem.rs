@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 impl Shared {
-    /// Starts the work for a request.
+    /// Dispatches one kernel request to the call of the file system that answers it.
     pub(crate) fn answer(self: &Arc<Self>, request: Request<'_>, reply: Reply) {
         let Request { node, owner, thread, operation, .. } = request;
         let inode = InodeId::of_number(node);
@@ -20,8 +20,9 @@ impl Shared {
             Operation::Getattr(file) => self.start(Call::Getattr, reply, async move |s, reply| {
                 let found =
                     s.or_removed(inode, s.fs.getattr(inode).await, &SetAttr::default()).await;
-                // If the object was replaced, a read of the old one must fail. With the new
-                // object's size, the kernel might report the end of the file instead.
+                // If the open file's S3 object was replaced, reads of that file must fail with
+                // ESTALE. If the kernel got the new object's size, it might report the end of the
+                // file instead.
                 let found = found.and_then(|attr| match file {
                     Some(file) if s.fs.is_replaced(file, &attr) => Err(ClientError::Stale),
                     _ => Ok(attr),
@@ -125,12 +126,14 @@ impl Shared {
                 reply.done("release", s.fs.release(file).await);
             }),
             Operation::Fallocate { file, offset, length, mode } => {
-                // Other modes are refused, not ignored.
+                // Only plain preallocation (mode 0) is supported. Other modes, such as punching
+                // holes, fail instead of being ignored.
                 let (0, Some(end)) = (mode, offset.checked_add(length)) else {
                     return reply.error(libc::EOPNOTSUPP);
                 };
-                // The kernel asks for the removal of set-user-ID bits only in writes. Here they are
-                // removed unless the caller is root, which stands for CAP_FSETID.
+                // The kernel says whether set-user-ID bits must be removed only in write requests,
+                // not for fallocate. So they are removed unless the caller is root, which is taken
+                // to have CAP_FSETID.
                 self.start(Call::Fallocate, reply, async move |s, reply| {
                     reply.done("fallocate", s.extend(inode, file, end, owner.uid != 0).await);
                 });
@@ -174,7 +177,7 @@ impl Shared {
             Operation::Listxattr { size } => self.list_xattrs(inode, owner.uid == 0, size, reply),
             Operation::Removexattr(name) => self.remove_xattr(inode, name, reply),
             Operation::Refused(errno) => reply.error(errno),
-            // The session answers these itself.
+            // These requests never get here: `session.rs` handles them when it reads them.
             Operation::Init(_)
             | Operation::Destroy
             | Operation::Interrupt(_)
@@ -186,7 +189,8 @@ impl Shared {
         let parent = InodeId::of_number(node);
         self.start(Call::Lookup, reply, async move |s, reply| {
             let found = match &name[..] {
-                // The kernel has only a file handle of the inode (open_by_handle_at, NFS).
+                // The kernel looks up `.` when it has only a file handle of the inode
+                // (open_by_handle_at, NFS), and needs its attributes.
                 b"." => s.fs.getattr(parent).await.and_then(unless_unlinked),
                 b".." => s.parent(parent).await,
                 name => s.fs.in_dirs(&[parent], s.fs.lookup(parent, name).await).await,
@@ -195,8 +199,8 @@ impl Shared {
         });
     }
 
-    /// `by_path` is the calling thread if the call names a path, and `None` if it uses an open
-    /// file.
+    /// Handles chmod, chown, utimes and truncate. `by_path` is the calling thread's id if the call
+    /// names a path, and `None` if it uses an open file.
     fn setattr(
         self: &Arc<Self>,
         inode: InodeId,
@@ -208,7 +212,8 @@ impl Shared {
         if set.size.is_some() {
             self.versions.written(inode);
         }
-        // Only a truncate removes the set-user-ID bits here. For a chown, the metadata plane does.
+        // Only a truncate clears the set-user-ID and set-group-ID bits here. For a chown, the
+        // metadata plane clears them.
         let ends_privileges = set.size.is_some() && ends_privileges;
         self.start(Call::Setattr, reply, async move |s, reply| {
             let result = async {
@@ -281,17 +286,17 @@ impl Shared {
         });
     }
 
-    /// After ENOTEMPTY the kernel keeps a name that the client has dropped from its cache. This
-    /// look-up caches it again. Otherwise the next change of the name would wait for a recall
-    /// (R84).
+    /// Looks `name` up again if its rmdir or rename has failed with ENOTEMPTY. The client has
+    /// dropped the name from its cache, but the kernel keeps it. Without this look-up, the next
+    /// change of the name would have to wait for a recall (R84).
     async fn follow_refusal(&self, result: &Result<()>, dir: InodeId, name: &[u8]) {
         if result.as_ref().is_err_and(|e| e.errno() == libc::ENOTEMPTY) {
             let _ = self.fs.lookup(dir, name).await;
         }
     }
 
-    /// After a rename the kernel moves its own entry. If that is a directory, this updates the
-    /// parent of its node.
+    /// Records the new parent of a renamed directory. After a rename the kernel moves its own entry
+    /// from the directory node `from` to `to`, and the mount's table of nodes must match.
     async fn follow_rename(&self, from: u64, to: u64, name: &[u8]) {
         let parent = InodeId::of_number(to);
         if let Ok(attr) = self.fs.lookup(parent, name).await
@@ -301,11 +306,13 @@ impl Shared {
         }
     }
 
-    /// Copies a write into the client's buffer, and syncs it if the kernel won't. For an append,
-    /// `io.offset` is the end of the file as the kernel knows it, which may be old.
+    /// Handles a write: copies the data into the client's buffer, and for O_SYNC also syncs it if
+    /// the kernel will send no FSYNC. For an append, `io.offset` is the file size that the kernel
+    /// knows, which may be out of date.
     fn write(self: &Arc<Self>, inode: InodeId, io: Io, data: &[u8], reply: Reply) {
         let call = self.meter.begin(Call::Write);
-        // Pages written through a mapping have an offset, even if the file is open for appending.
+        // The writeback of a mapping's pages must go to the given offset, even if the file is open
+        // with O_APPEND.
         let is_append = appends(io.flags) && !io.is_writeback;
         let ends_privileges =
             io.ends_privileges && self.fs.has_privileges(io.file).unwrap_or(false);
@@ -321,7 +328,9 @@ impl Shared {
         if let Some(copied) = copied {
             reply.with("write", copied.as_ref().map(|_| Body::size(io.size)).map_err(Clone::clone));
             self.meter.end(call);
-            // The caller already has its reply while this thread sends the bytes.
+            // Dropping `_unsent` sends the bytes, after the caller has its reply. If an append has
+            // landed at another offset than the kernel assumed, the kernel's cached pages are
+            // dropped.
             if copied.is_ok_and(|(at, _unsent)| at != io.offset) {
                 self.spawn(async move |s| s.kernel.forget_pages(inode).await);
             }
@@ -346,7 +355,8 @@ impl Shared {
             };
             reply.with("write", done.map(|()| Body::size(io.size)));
             if was_elsewhere {
-                // In a task of its own: the call has ended.
+                // The append has landed at another offset than the kernel assumed, so the cached
+                // pages are dropped. A separate task does that, because this call has ended.
                 s.spawn(async move |s| s.kernel.forget_pages(inode).await);
             } else if ends_privileges {
                 s.kernel.forget(inode);

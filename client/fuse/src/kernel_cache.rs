@@ -1,12 +1,12 @@
 //! Decides how long the kernel may cache the attributes and names in replies
 //! (docs/change/PROTOCOL.md, R52 to R54).
 //!
-//! The kernel may use attributes for a moment, or until the leader recalls them; then it is
-//! notified to drop them. Names can't be recalled like that: to drop a name, the kernel locks the
-//! directory, and the process that has the lock may be waiting for this recall. So a name is valid
-//! for [`NAMES`] only, and the reply to a recall of a directory waits until its last name has
-//! expired. In a directory that other clients change, names get no lifetime, so each use is a
-//! look-up.
+//! The kernel may cache attributes for a short time, or until the leader recalls them; then the
+//! mount tells the kernel to drop them. Names can't be recalled that way: to drop a name, the
+//! kernel locks the directory, and the process that holds that lock may be waiting for this very
+//! recall. So the kernel may cache a name only for [`NAMES`], and the client confirms the recall of
+//! a directory only after its last cached name has expired. In a directory that other clients
+//! change, names are not cached at all, so each use is a look-up.
 
 use crate::connection::Connection;
 use crate::nodes::{Nodes, file_node, file_nodes};
@@ -15,35 +15,39 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
-/// The kernel rounds lifetimes up to a tick of its clock, which is 10 ms at most.
+/// The margin for the kernel's rounding of cache lifetimes up to a tick of its clock. A tick is 10
+/// ms at most.
 const KERNEL_TICK: Duration = Duration::from_millis(20);
 /// Lifetime of a name in the kernel.
 const NAMES: Duration = Duration::from_millis(20);
-/// A lifetime starts when the calling thread continues. That may be up to this time after the
-/// reply.
+/// Maximum assumed delay between a reply and the start of its cache lifetime. The kernel starts the
+/// lifetime only when the calling thread runs again.
 const LATE_MAX: Duration = Duration::from_millis(30);
-/// After another client has changed a directory, its names get no lifetime for this time.
+/// After another client has changed a directory, the kernel may not cache that directory's names
+/// for this long.
 const SHARED: Duration = Duration::from_secs(5);
-/// Lifetime of attributes in the kernel. A longer one would save little, because a path's names are
-/// looked up more often. The next server doesn't know what the kernel has cached, so it waits for
-/// this time.
+/// How long the kernel may cache attributes. A longer time would save little, because the names of
+/// a path are looked up more often anyway. After a crash, the mount's next server process waits
+/// this long, because it doesn't know what the kernel has cached.
 const ATTRIBUTES: Duration = Duration::from_millis(30);
-/// This long after a reply, all that the kernel has cached from it has expired.
+/// The longest time after a reply for which the kernel may use the names and attributes in that
+/// reply.
 pub(crate) const CACHED_MAX: Duration = ATTRIBUTES.saturating_add(LATE_MAX);
-/// Limit of directories with a record.
+/// Maximum number of directories for which the mount tracks the kernel's cached names.
 const DIRECTORIES_MAX: usize = 100_000;
 
-/// What the kernel knows of a directory's names.
+/// Tracks, for one directory, until when the kernel may have cached names, and whether it may cache
+/// more.
 #[derive(Default)]
 struct Names {
-    /// When the kernel last got a name.
+    /// When the kernel last got a name of this directory with permission to cache it.
     sent: Option<Instant>,
     /// When another client last changed the directory.
     changed: Option<Instant>,
 }
 
 impl Names {
-    /// When the last name in the kernel has expired.
+    /// The time at which the last name that the kernel has cached from this directory expires.
     fn end(&self) -> Option<Instant> {
         self.sent.map(|at| at + NAMES + LATE_MAX)
     }
@@ -61,7 +65,8 @@ impl Directories {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the kernel may cache a name in `dir` that it gets now.
+    /// Whether the kernel may cache a name of `dir` that it gets now. If so, records that the
+    /// kernel has one.
     fn may_cache(&self, dir: InodeId, now: Instant) -> bool {
         let mut all = self.all();
         if all.len() >= DIRECTORIES_MAX && !all.contains_key(&dir) {
@@ -78,7 +83,9 @@ impl Directories {
         true
     }
 
-    /// When the kernel's last name in these directories expires. `None` if it has none.
+    /// Handles the invalidation of `inodes`: returns when the last name that the kernel has cached
+    /// from these directories expires, or `None` if it has none. With `by_others`, also records
+    /// that another client has changed them.
     fn forget(&self, inodes: &[InodeId], by_others: bool, now: Instant) -> Option<Instant> {
         let mut all = self.all();
         let mut last = None;
@@ -93,24 +100,27 @@ impl Directories {
     }
 }
 
-/// Tracks what the kernel may cache.
+/// Decides how long the kernel may cache the names and attributes in replies, and invalidates them
+/// when leases are recalled.
 pub(crate) struct KernelCache {
     fs: FileSystem,
     pub(crate) connection: Arc<Connection>,
     nodes: Arc<Nodes>,
-    /// Locked for reading during a reply, and for writing before a notification. So no reply with
-    /// old data arrives after the notification.
+    /// Held for reading while a reply is sent, and taken for writing before an invalidation. So no
+    /// reply with outdated data reaches the kernel after the invalidation.
     lock: Arc<RwLock<()>>,
     directories: Arc<Directories>,
 }
 
-/// A reply is being sent while this exists.
+/// Held while a reply with names or attributes is built and sent. Invalidations of the kernel's
+/// cache wait until it is dropped.
 pub(crate) struct ReplyGuard<'a> {
     kernel: &'a KernelCache,
     _lock: RwLockReadGuard<'a, ()>,
 }
 
-/// A reply with attributes that is being sent.
+/// A guard that is held while a reply with attributes is sent. It has the time for which the kernel
+/// may cache them.
 pub(crate) struct AttrReply<'a> {
     /// Lifetime of the attributes.
     pub(crate) ttl: Duration,
@@ -123,11 +133,13 @@ impl KernelCache {
         let lock = Arc::<RwLock<()>>::default();
         let directories = Arc::<Directories>::default();
         let (replies, names, of) = (Arc::clone(&lock), Arc::clone(&directories), Arc::clone(nodes));
-        // The file system outlives the mount, and must not keep its device open.
+        // The callback holds only a weak reference: the file system outlives the mount, and must
+        // not keep /dev/fuse open.
         let to_kernel = Arc::downgrade(connection);
         fs.on_forget(Box::new(move |inodes, why| {
             if why == Why::Own {
-                // The kernel has asked for this change itself, and gets the result in the reply.
+                // No invalidation is needed: the kernel has requested this change itself, and
+                // learns the result from the reply.
                 return None;
             }
             // Waits until running replies have reached the kernel.
@@ -142,7 +154,8 @@ impl KernelCache {
         Self { fs: fs.clone(), connection, nodes, lock, directories }
     }
 
-    /// Begins a reply.
+    /// Begins a reply with names or attributes. Invalidations of the kernel's cache wait until the
+    /// returned guard is dropped.
     pub(crate) fn turn(&self) -> ReplyGuard<'_> {
         ReplyGuard { kernel: self, _lock: self.lock.read().unwrap_or_else(PoisonError::into_inner) }
     }
@@ -154,8 +167,9 @@ impl KernelCache {
         AttrReply { ttl, end: (!ttl.is_zero()).then(|| now + ttl + KERNEL_TICK), turn }
     }
 
-    /// Ends a reply. If the process was stopped meanwhile, the attributes have expired, and are
-    /// dropped.
+    /// Ends a reply with attributes. If sending took longer than their lifetime, for example
+    /// because this process was stopped, their lease may have ended, so the kernel is told to drop
+    /// them.
     pub(crate) fn end_reply(&self, reply: AttrReply<'_>, inode: InodeId) {
         let is_late = reply.end.is_some_and(|end| end <= Instant::now());
         drop(reply);
@@ -172,7 +186,8 @@ impl KernelCache {
     /// Makes the kernel drop a file's pages.
     pub(crate) async fn forget_pages(&self, inode: InodeId) {
         let connection = Arc::clone(&self.connection);
-        // In a blocking thread: the kernel may wait for reads and writes that this process serves.
+        // This runs in a blocking thread, because the kernel may wait for reads and writes that
+        // this process must serve first.
         let nodes = file_nodes(inode, self.fs.open_lineage(inode));
         let forget = move || nodes.for_each(|node| connection.device.invalidate(node, true));
         let _ = tokio::task::spawn_blocking(forget).await;
@@ -182,7 +197,8 @@ impl KernelCache {
 impl ReplyGuard<'_> {
     /// Lifetime of attributes that the kernel gets now.
     pub(crate) fn attr_ttl(&self, a: &Attr) -> Duration {
-        // A recall reaches only the usual node of a file.
+        // An inode with an additional FUSE node id gets no cache lifetime, because an invalidation
+        // or a change reaches only one of its node ids.
         let has_one_node = match a.kind {
             FileKind::Directory => !self.kernel.nodes.are_several(a.inode),
             _ => file_node(a) == a.inode.number(),
@@ -203,7 +219,7 @@ impl ReplyGuard<'_> {
 }
 
 impl AttrReply<'_> {
-    /// Lifetime of a name in the same reply.
+    /// How long the kernel may cache the name that is sent in the same reply as the attributes.
     pub(crate) fn name_ttl(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Duration {
         self.turn.name_ttl(dir, name, inode)
     }

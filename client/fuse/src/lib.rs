@@ -52,7 +52,8 @@ pub use mount::{
 pub use stats::{BOUNDS_US, Calls, Meter, MountStats};
 pub use supervisor::{Handover, Role, SupervisorLink, become_supervisor, supervise, upgrade};
 
-/// For a program that mounts, keeps the descriptors, and starts `ebb mount --fd` with them.
+/// The parts of this crate that an external mounter, such as the CSI driver, needs. That program
+/// mounts /dev/fuse itself, keeps the descriptors, and passes them to `ebb mount --fd`.
 pub mod driver {
     pub use crate::link::Link;
     pub use crate::mount::{attach, mount_table, raise_read_ahead};

@@ -1,6 +1,6 @@
-//! Messages with descriptors, over a Unix socket: between a supervisor and its server, from `ebb
-//! mount --upgrade`, and to systemd. Later versions must still understand these messages, because
-//! an upgrade doesn't replace the supervisor.
+//! Sends messages with file descriptors over a Unix socket: between a mount's supervisor and its
+//! server process, from `ebb mount --upgrade` to the supervisor, and to systemd. Later versions
+//! must still understand these messages, because an upgrade doesn't replace the supervisor.
 
 use crate::mountinfo::MountPlace;
 use rustix::net::{
@@ -14,36 +14,43 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
 
-/// Limit of a message.
+/// Maximum size of one message on the socket.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
-/// Where the supervisor's descriptors come from.
+/// Who has opened the descriptors that the supervisor holds (/dev/fuse and the journal), and who
+/// else has copies.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Origin {
-    /// A server, which has mounted the file system.
+    /// A server process has opened the descriptors, and mounted the file system.
     #[default]
     Server,
-    /// A server, and systemd has copies.
+    /// A server process has opened the descriptors, and systemd's file descriptor store has copies.
     Systemd,
-    /// The caller, which mounts and unmounts. It may also keep the journal.
+    /// The program that started `ebb mount --fd` has passed the descriptors, and does the mounting
+    /// and unmounting. `has_journal`: that program also keeps the journal.
     Caller { has_journal: bool },
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Message {
-    /// A server asks for the mount. It can read journals of this format.
+    /// A server process asks the supervisor for the mount's descriptors. `format` is the journal
+    /// format that the server can read.
     Take { format: String },
-    /// The reply, with the device and the journal if they exist.
+    /// The supervisor's reply to `Take`. It comes with the descriptors of /dev/fuse and the
+    /// journal, if they exist yet.
     Taken { origin: Origin, memo: Option<String>, place: Option<MountPlace> },
-    /// A server hands the device and the journal to the supervisor, with a text for later servers.
+    /// A server process passes /dev/fuse and the journal to the supervisor, which holds them open.
+    /// The supervisor passes the text `memo` on to later servers.
     Keep { format: String, place: MountPlace, memo: String },
-    /// The server has answered the requests that it found. Also the reply to an upgrade.
+    /// The server process has answered the requests that its predecessor left unanswered. The
+    /// supervisor also sends this to report a successful upgrade.
     Serving,
-    /// The server exits on purpose, and must not be replaced.
+    /// The server process is exiting on purpose, so the supervisor must not start another.
     Ending,
-    /// Why an upgrade has failed.
+    /// An upgrade has failed, for this reason.
     Failed(String),
-    /// Asks for an upgrade to the program that comes with it.
+    /// Asks the supervisor to replace the server by the program whose descriptor comes with this
+    /// message.
     Upgrade,
 }
 
@@ -72,12 +79,12 @@ impl Link {
         )?))
     }
 
-    /// The link that this process was started with.
+    /// The socket to the parent process, which was passed as this process's standard input.
     pub(crate) fn standard_input() -> io::Result<Self> {
         io::stdin().as_fd().try_clone_to_owned().map(Self)
     }
 
-    /// A link that takes connections.
+    /// Creates a socket that listens for connections at `address`.
     pub fn listen(address: &SocketAddrUnix) -> io::Result<Self> {
         let socket = Self::socket()?;
         net::bind(&socket.0, address)?;
@@ -85,12 +92,13 @@ impl Link {
         Ok(socket)
     }
 
-    /// The next connection.
+    /// Waits for the next connection on a listening socket, and accepts it.
     pub fn accept(&self) -> io::Result<Self> {
         Ok(Self(net::accept_with(&self.0, SocketFlags::CLOEXEC)?))
     }
 
-    /// Connects, or fails at once.
+    /// Connects to the socket at `address`. Fails instead of waiting if the listener's backlog is
+    /// full.
     pub fn connect(address: &SocketAddrUnix) -> io::Result<Self> {
         let socket = Self::socket()?;
         rustix::io::ioctl_fionbio(&socket.0, true)?;
@@ -99,7 +107,8 @@ impl Link {
         Ok(socket)
     }
 
-    /// Waits for a message, a connection or the end, at most for so many ms.
+    /// Waits up to `ms` milliseconds until the socket has a message or a new connection, or the
+    /// peer has closed it. Returns whether that happened.
     pub fn is_ready(&self, ms: u8) -> bool {
         use nix::poll::{PollFd, PollFlags, poll};
         poll(&mut [PollFd::new(self.0.as_fd(), PollFlags::POLLIN)], ms) == Ok(1)
@@ -121,7 +130,7 @@ impl Link {
         Ok(net::sockopt::set_socket_timeout(&self.0, net::sockopt::Timeout::Recv, timeout)?)
     }
 
-    /// The user at the other end.
+    /// The user id of the process at the other end of the socket.
     pub(crate) fn peer(&self) -> io::Result<u32> {
         Ok(net::sockopt::socket_peercred(&self.0)?.uid.as_raw())
     }
@@ -162,7 +171,8 @@ pub(crate) fn receive(socket: BorrowedFd<'_>) -> io::Result<(Vec<u8>, Vec<OwnedF
 /// through a socket, because only `unsafe` code can own a bare number.
 pub(crate) fn take_descriptor(number: RawFd) -> io::Result<OwnedFd> {
     use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
-    // Otherwise one of the sockets could get this number.
+    // Fails if the descriptor isn't open. Otherwise one of the sockets that are created below could
+    // get its number, and be taken for it.
     std::fs::read_link(format!("/proc/self/fd/{number}"))?;
     let (a, b) = Link::pair()?;
     let rights = [ControlMessage::ScmRights(&[number])];
@@ -175,7 +185,8 @@ pub(crate) fn take_descriptor(number: RawFd) -> io::Result<OwnedFd> {
 /// The socket on which systemd takes messages of this process (sd_notify(3)).
 pub(crate) const NOTIFY_SOCKET: &str = "NOTIFY_SOCKET";
 
-/// Sends lines to systemd, if it has started this process.
+/// Sends an sd_notify(3) message, with optional descriptors, to systemd. Does nothing if systemd
+/// has not started this process.
 pub(crate) fn notify(lines: &str, descriptors: &[BorrowedFd<'_>]) {
     let Ok(name) = std::env::var(NOTIFY_SOCKET) else { return };
     let sent = || {

@@ -1,4 +1,5 @@
-//! Locks and closes, and what they mean for the kernel's pages.
+//! Handles the kernel's requests for file locks and closes, and drops cached pages when a new lock
+//! needs current data.
 
 use crate::shim::Shared;
 use ebb_client::{FileHandle, InodeId, Lock, Result};
@@ -9,14 +10,17 @@ impl Shared {
     pub(crate) async fn close(&self, handle: FileHandle, owner: u64) -> Result<()> {
         let flushed = self.fs.flush(handle).await;
         let unlocked = self.fs.unlock_all(handle, owner).await;
-        // The kernel reports the last close of an open file only after this function has returned.
+        // This may be the open file's last descriptor, but the kernel sends RELEASE only after
+        // close(2) has returned. The leader is told now, so that another client's lock request
+        // waits for that release instead of failing.
         if let Err(e) = self.fs.closing(handle).await {
             tracing::debug!(error = %e, "the metadata leader doesn't know of this close yet: a lock may be refused for a moment");
         }
         flushed.and(unlocked)
     }
 
-    /// Locks or unlocks.
+    /// Takes or releases a file lock. After a lock, drops the kernel's pages of the file if the
+    /// file has changed.
     pub(crate) async fn lock(
         &self,
         inode: InodeId,

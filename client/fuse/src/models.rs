@@ -1,4 +1,5 @@
-//! Reads models ahead, whole and in order, into the kernel's pages (docs/change/PROTOCOL.md, R135).
+//! Preloads machine-learning model files, whole and in order, into the kernel's page cache
+//! (docs/change/PROTOCOL.md, R135).
 //!
 //! A model's loader maps its file and touches it out of order. The kernel then asks for one piece
 //! at a time, and each piece waits for a node or for S3. So a *stream* fetches all blocks of such a
@@ -18,17 +19,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit, RwLock, Semaphore};
 
-/// A smaller file has no stream.
+/// Minimum size of a file that is preloaded into the page cache as a model.
 const FILE_BYTES_MIN: u64 = 16 << 20;
 const BLOCK_BYTES: u64 = 1 << 20;
-/// Blocks that all streams together have in flight. Each may be a connection to S3.
+/// Maximum number of blocks that all model preloads together have in flight. Each block may take a
+/// connection to S3.
 const BLOCKS_MAX: usize = 48;
 /// A mapped file of another format gets a stream after so many large reads out of order.
 const LEAPS: u32 = 8;
 /// The kernel reads at least so much around a touched page, unless the program says that its
 /// accesses are random, as databases do.
 const LEAP_BYTES_MIN: u32 = 64 << 10;
-/// Limit of remembered names of shards.
+/// Maximum number of model files for which the name of the model's next file (its next "shard") is
+/// remembered.
 const SHARDS_MAX: usize = 4_096;
 
 /// A large file that is open for reading.
@@ -38,29 +41,32 @@ struct LargeFile {
     /// The end of the last read, and the number of large reads out of order so far.
     next: u64,
     leaps: u32,
-    /// A stream was tried. The file gets no second one until an open finds that it has changed.
+    /// Whether a preload of this file was already tried. There is no second try until an open finds
+    /// that the file has changed.
     is_tried: bool,
     stream: Option<Arc<Stream>>,
 }
 
-/// The streams of a mount.
+/// The state of a mount's preloads ("streams") of model files into the kernel's page cache.
 pub(crate) struct Models {
     files: Mutex<HashMap<InodeId, LargeFile>>,
-    /// For each shard of a model: the directory and the name of the next shard.
+    /// For each file of a model that is split into several files: the directory and the name of the
+    /// next file.
     next_shards: Mutex<HashMap<InodeId, (InodeId, Vec<u8>)>>,
     window: Arc<Semaphore>,
-    /// The sizes of the files whose streams run.
+    /// The total size of the files that are being preloaded now, in bytes.
     streamed_bytes: AtomicU64,
     stores: Arc<Stores>,
 }
 
-/// The stores of bytes into the kernel that are in flight. Each file with such a store has a lock,
-/// which the store holds for reading.
+/// Tracks the writes into the kernel's page cache (FUSE_NOTIFY_STORE) that are in flight. Each file
+/// with such a write has a lock, which the write holds for reading.
 #[derive(Default)]
 struct Stores(Mutex<HashMap<InodeId, Weak<RwLock<()>>>>);
 
 impl Stores {
-    /// Begins a store, which lasts as long as the guard. Check afterwards that it is still right.
+    /// Marks a write into the file's page cache as in flight, until the guard is dropped. The
+    /// caller must check afterwards that its bytes are still current.
     async fn begin(&self, inode: InodeId) -> OwnedRwLockReadGuard<()> {
         let of_file = {
             let mut all = lock(&self.0);
@@ -72,7 +78,7 @@ impl Stores {
         of_file.read_owned().await
     }
 
-    /// Waits for the stores that have begun.
+    /// Waits until the writes into the file's page cache that are in flight have ended.
     async fn wait(&self, inode: InodeId) {
         let Some(of_file) = lock(&self.0).get(&inode).and_then(Weak::upgrade) else { return };
         drop(of_file.write().await);
@@ -81,20 +87,22 @@ impl Stores {
 
 struct Block {
     fetch: SharedFuture<BoxFuture<'static, Result<Bytes>>>,
-    /// The kernel has asked for these ranges itself, and has their pages locked.
+    /// The ranges of this block that the kernel is reading itself. The kernel has their pages
+    /// locked, so the preload must not write them.
     asked: Vec<Range<u64>>,
 }
 
 #[derive(Default)]
 struct Blocks {
     in_flight: BTreeMap<u64, Block>,
-    /// All blocks below this number were begun, and so were those in `begun`.
+    /// The next block that the preload fetches in order. All lower blocks were already requested,
+    /// and so were the higher blocks in `begun`.
     next: u64,
     begun: BTreeSet<u64>,
 }
 
 struct Stream {
-    /// The kernel's node that gets the pages.
+    /// The FUSE node id whose page cache is filled.
     node: u64,
     size: u64,
     reader: Reader,
@@ -117,7 +125,8 @@ impl Default for Models {
 }
 
 impl Models {
-    /// Records the name under which the kernel has found a file, if it is a shard of a model.
+    /// If `name` looks like one file of a split model (`model-00001-of-00004…`), remembers the name
+    /// of the next file, for prefetching it later.
     pub(crate) fn found(&self, a: &Attr, dir: InodeId, name: &[u8]) {
         if let Some(next) = (a.size >= FILE_BYTES_MIN).then(|| next_shard(name)).flatten() {
             let mut shards = lock(&self.next_shards);
@@ -128,7 +137,8 @@ impl Models {
         }
     }
 
-    /// Must come before the reply to an open. `is_same`: the kernel keeps its pages.
+    /// Records an open of a file; must be called before the reply to the open. Stops a running
+    /// preload if the open is for writing, or if the kernel drops the file's pages (`!is_same`).
     pub(crate) async fn opened(&self, a: &Attr, file: FileHandle, writes: bool, is_same: bool) {
         if writes || !is_same {
             self.stop(a.inode).await;
@@ -150,7 +160,8 @@ impl Models {
         }
     }
 
-    /// Must come before a file is released.
+    /// Records the close of a handle, and stops the file's preload if it was the last one. Must be
+    /// called before the handle is released.
     pub(crate) async fn closing(&self, inode: InodeId, file: FileHandle) {
         let is_last = lock(&self.files).get_mut(&inode).is_some_and(|large_file| {
             large_file.handles.retain(|other| *other != file);
@@ -164,8 +175,8 @@ impl Models {
         }
     }
 
-    /// Stops the file's stream. After this returns, no bytes that were fetched earlier reach the
-    /// kernel.
+    /// Stops preloading the file. After this returns, no bytes that were fetched earlier reach the
+    /// kernel's page cache.
     pub(crate) async fn stop(&self, inode: InodeId) {
         let Some(stream) = lock(&self.files).get(&inode).and_then(|w| w.stream.clone()) else {
             return self.stores.wait(inode).await;
@@ -179,7 +190,8 @@ impl Models {
 }
 
 impl Shared {
-    /// Reads for the kernel, and begins a stream if the file is a model.
+    /// Answers a read request of the kernel. Starts to preload the whole file into the page cache
+    /// if the file looks like a model.
     pub(crate) async fn read(
         self: &Arc<Self>,
         node: u64,
@@ -188,7 +200,7 @@ impl Shared {
     ) -> Result<Bytes> {
         let inode = InodeId::of_number(node);
         let range = io.offset..io.offset.saturating_add(io.size.into());
-        // Direct reads bypass the kernel's pages, so a stream is of no use to them.
+        // O_DIRECT reads bypass the page cache, so they neither start a preload nor read from one.
         let is_direct = io.flags & libc::O_DIRECT != 0;
         let (mut stream, mut is_candidate, mut leaps) = (None, false, false);
         if let Some(large_file) = lock(&self.models.files).get_mut(&inode).filter(|_| !is_direct) {
@@ -206,8 +218,8 @@ impl Shared {
         }
         if leaps {
             let s = Arc::clone(self);
-            // In a blocking thread: reading the process's maps may wait for the page fault that
-            // caused this read.
+            // This runs in a blocking thread, because reading the process's memory maps may wait
+            // for the page fault that caused this read.
             tokio::task::spawn_blocking(move || {
                 is_mapped(thread, inode).then(|| s.begin_stream(node, io.file))
             });
@@ -230,10 +242,12 @@ impl Shared {
             return;
         };
         large_file.is_tried = true;
-        // A larger file would push its own first pages out of the memory.
+        // All running preloads together must fit into 80 % of the available memory. Otherwise a
+        // preload would evict its own first pages.
         let size = large_file.size;
         let fits = |streamed: u64| streamed.checked_add(size).filter(|all| *all <= bytes_max);
-        // Under the lock: a later open for writing finds the stream, and stops it.
+        // This check runs under the lock of the file table, so a later open for writing is sure to
+        // find the preload, and stops it.
         if !reader.is_unchanged(size)
             || self.models.streamed_bytes.fetch_update(SeqCst, SeqCst, fits).is_err()
         {
@@ -258,9 +272,9 @@ impl Shared {
         });
     }
 
-    /// Tells the kernel that a file has at least this size, by a store of its last byte: the kernel
-    /// ignores a store of no bytes. A page fault asks for no attributes, so after a short read a
-    /// mapping would get SIGBUS in bytes that were written since.
+    /// Makes the kernel raise its size of a file that another client has made longer, by writing
+    /// the file's last byte into the page cache (the kernel ignores an empty write). A page fault
+    /// doesn't refresh the attributes, so a mapping would otherwise get SIGBUS in the new bytes.
     ///
     /// Does nothing if the file is open for writing: a mapping may have changed that byte.
     pub(crate) async fn store_last_byte(&self, file: &Attr, last: u8) {
@@ -268,13 +282,15 @@ impl Shared {
         if !self.fs.has_writer(file.inode) {
             let connection = Arc::clone(&self.kernel.connection);
             let (node, at) = (file_node(file), file.size - 1);
-            // In a blocking thread: the kernel may wait for a read that this process serves.
+            // This runs in a blocking thread, because the kernel may wait for a read that this
+            // process must serve first.
             let store = move || connection.device.store(node, at, &[last]);
             let _ = tokio::task::spawn_blocking(store).await;
         }
     }
 
-    /// Has the nodes fetch a file. The kernel can't take pages of a file that it doesn't know.
+    /// Makes the data nodes fetch the file `name` from S3 into their caches. The page cache can't
+    /// be filled yet, because the kernel doesn't know the file.
     async fn prefetch(&self, dir: InodeId, name: &[u8]) -> Result<()> {
         let inode = self.fs.lookup(dir, name).await?.inode;
         if lock(&self.models.files).get(&inode).is_some_and(|large_file| large_file.is_tried) {
@@ -287,7 +303,8 @@ impl Shared {
 }
 
 impl Stream {
-    /// Returns when all blocks were begun.
+    /// Starts to fetch each block of the file in order, as `window` allows. Returns when the last
+    /// fetch has started, or the preload was stopped.
     async fn run(self: &Arc<Self>, window: &Arc<Semaphore>) {
         for number in 0..self.size.div_ceil(BLOCK_BYTES) {
             let Ok(permit) = Arc::clone(window).acquire_owned().await else { return };
@@ -306,7 +323,8 @@ impl Stream {
         number * BLOCK_BYTES..self.size.min((number + 1) * BLOCK_BYTES)
     }
 
-    /// Fetches a block, and stores the parts that the kernel has not asked for.
+    /// Starts to fetch one block, and then writes into the page cache those parts that the kernel
+    /// isn't reading itself.
     fn begin(
         self: &Arc<Self>,
         blocks: &mut Blocks,
@@ -324,7 +342,8 @@ impl Stream {
             let bytes =
                 fetch.await.ok().filter(|bytes| bytes.len() as u64 == range.end - range.start);
             let storing = stream.stores.begin(InodeId::of_number(stream.node)).await;
-            // In a blocking thread: the kernel may wait for a read that this process serves.
+            // This runs in a blocking thread, because the kernel may wait for a read that this
+            // process must serve first.
             tokio::task::spawn_blocking(move || {
                 let asked =
                     lock(&stream.blocks).in_flight.get(&number).map(|block| block.asked.clone());
@@ -344,7 +363,8 @@ impl Stream {
         });
     }
 
-    /// The bytes of a read. `None`: the stream has passed them, or has failed.
+    /// Answers a read of the kernel from the preload's blocks, so that no block is fetched twice.
+    /// `None`: the preload has stopped or failed, or doesn't cover the range.
     async fn read(self: &Arc<Self>, range: Range<u64>) -> Option<Bytes> {
         if self.is_stopped.load(SeqCst)
             || range.end > self.size.next_multiple_of(BLOCK_BYTES)
@@ -375,7 +395,8 @@ impl Stream {
         }
         let mut parts = try_join_all(parts).await.ok()?;
         let bytes = if parts.len() == 1 { parts.pop()? } else { parts.concat().into() };
-        // A short read would tell the kernel that the file ends there.
+        // A short result is returned only at the true end of the file, because the kernel takes a
+        // short read for the file's end.
         let is_whole = bytes.len() as u64 == range.end - range.start;
         (is_whole
             || range.start + bytes.len() as u64 == self.size && self.reader.is_unchanged(self.size))
@@ -394,7 +415,8 @@ fn without(range: Range<u64>, mut others: Vec<Range<u64>>) -> Vec<Range<u64>> {
     parts
 }
 
-/// Whether a file begins like one of safetensors, GGUF, or `torch.save`.
+/// Whether a file's first bytes are those of a model file in the format of safetensors, GGUF or
+/// `torch.save`.
 fn is_model(head: &[u8]) -> bool {
     let has_json = head.get(4..10) == Some(b"\0\0\0\0{\"");
     let has_pickle = || head[..head.len().min(256)].windows(9).any(|name| name == b"/data.pkl");
@@ -409,7 +431,8 @@ fn is_mapped(thread: u32, inode: InodeId) -> bool {
     maps.is_ok_and(|maps| maps.split(|b| *b == b'\n').any(names_it))
 }
 
-/// The name after one such as `model-00001-of-00004.safetensors`.
+/// The name of a split model's next file, given a name such as `model-00001-of-00004.safetensors`.
+/// `None` for the last file, and for other names.
 fn next_shard(name: &[u8]) -> Option<Vec<u8>> {
     let (before, after) = str::from_utf8(name).ok()?.rsplit_once("-of-")?;
     let stem = before.trim_end_matches(|c: char| c.is_ascii_digit());
@@ -422,7 +445,8 @@ fn next_shard(name: &[u8]) -> Option<Vec<u8>> {
     Some(format!("{stem}{next:0width$}-of-{after}", width = digits.len()).into())
 }
 
-/// Memory for pages: what the machine has free, and at most the limit of this process's cgroup.
+/// The memory that is available for the page cache, in bytes: the machine's `MemAvailable`, but at
+/// most the limit of this process's cgroup.
 fn available_bytes() -> u64 {
     let read = |path: &std::path::Path| std::fs::read_to_string(path).unwrap_or_default();
     let machine = read("/proc/meminfo".as_ref()).lines().find_map(|line| {

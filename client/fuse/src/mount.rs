@@ -23,9 +23,9 @@ use std::time::Duration;
 /// Settings of a mount.
 #[derive(Clone, Debug)]
 pub struct MountConfig {
-    /// An existing directory.
+    /// The existing directory at which the file system is mounted.
     pub mount_point: PathBuf,
-    /// The source in the mount table.
+    /// The name that the mount table shows as the mount's source (its first column).
     pub source: String,
     /// Refuse all changes.
     pub read_only: bool,
@@ -33,7 +33,7 @@ pub struct MountConfig {
     pub allow_other: bool,
     /// File locks hold on this machine only: programs on other mounts don't see them.
     pub local_locks: bool,
-    /// Threads that read requests from the kernel.
+    /// Number of threads that read requests from the kernel.
     pub threads: usize,
     /// Counts the kernel's calls.
     pub meter: Arc<Meter>,
@@ -54,7 +54,7 @@ impl MountConfig {
     }
 }
 
-/// Why a file system is not mounted, or no longer.
+/// Why mounting, serving, remounting or unmounting has failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
     /// The mount point does not exist.
@@ -63,17 +63,17 @@ pub enum MountError {
     /// The mount point is not a directory.
     #[error("{0} is not a directory: choose a directory as mount point")]
     NotDirectory(PathBuf),
-    /// Something is already mounted there.
+    /// Another file system is already mounted at the mount point.
     #[error("{path} has {kind} ({source_name}) mounted already: unmount it first (umount {path})")]
     AlreadyMounted {
         /// The mount point.
         path: PathBuf,
-        /// Type of that mount.
+        /// The file system type of the existing mount.
         kind: String,
-        /// The source of that mount.
+        /// The source of the existing mount, as in the mount table.
         source_name: String,
     },
-    /// The mount of another program's dead process is still there.
+    /// The mount point still has the mount of another FUSE program, whose process has died.
     #[error("{0} is the mount of a process that died: remove it first (umount -l {0})")]
     DeadMount(PathBuf),
     /// The kernel has no FUSE, or the container has no access to it.
@@ -82,7 +82,8 @@ pub enum MountError {
          (--device /dev/fuse --cap-add SYS_ADMIN)"
     )]
     NoFuse,
-    /// The device's mode keeps this user out. fusermount3 opens it as the user, too.
+    /// The permissions of /dev/fuse don't let this user open it. fusermount3 doesn't help, because
+    /// it opens the device as the same user.
     #[error("this user may not open /dev/fuse: as root, run `chmod 666 /dev/fuse`")]
     FuseDenied,
     /// The mount point cannot be read.
@@ -90,15 +91,15 @@ pub enum MountError {
     Inspect {
         /// The mount point.
         path: PathBuf,
-        /// The cause.
+        /// The error from inspecting the mount point.
         error: io::Error,
     },
-    /// The kernel or fusermount3 refuses.
+    /// The kernel or fusermount3 has refused to mount.
     #[error("cannot mount at {path}: {error}")]
     Mount {
         /// The mount point.
         path: PathBuf,
-        /// The cause.
+        /// The error from mount(2) or fusermount3.
         error: io::Error,
     },
     /// The kernel refuses to change the mount.
@@ -106,7 +107,7 @@ pub enum MountError {
     Remount {
         /// The mount point.
         path: PathBuf,
-        /// The cause.
+        /// The error from mount(2).
         error: io::Error,
     },
     /// The connection to the kernel failed.
@@ -114,10 +115,10 @@ pub enum MountError {
     Serve {
         /// The mount point.
         path: PathBuf,
-        /// The cause.
+        /// The error that has ended the serving.
         error: io::Error,
     },
-    /// The cluster refuses, or doesn't answer.
+    /// The cluster has refused the mount's client, or doesn't answer.
     #[error(transparent)]
     Client(#[from] ClientError),
     /// The file system cannot be unmounted.
@@ -125,16 +126,18 @@ pub enum MountError {
     Unmount {
         /// The mount point.
         path: PathBuf,
-        /// The cause.
+        /// The error from umount(2) or fusermount3.
         error: io::Error,
     },
 }
 
 /// The file system's type in the mount table.
 const KIND: &str = "fuse.ebb";
-/// The kernel's readahead. Only root can change it; otherwise it is 128 KiB.
+/// The readahead size that a mount sets in the kernel, in KiB. Only root can set it; other users'
+/// mounts keep 128 KiB.
 const READ_AHEAD_KIB: u32 = 1024;
-/// A live server returns its stats within this time, even if the cluster doesn't answer.
+/// A mount's server process that is alive returns its stats within this time, even if the cluster
+/// doesn't answer. A mount that takes longer may be stuck.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
 /// Time limit for calls in flight when the mount stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -142,12 +145,14 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// unreachable.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// Resolves at SIGTERM or SIGINT, from this call on. For the `shutdown` of [`mount`].
+/// Returns a future that resolves at the first SIGTERM or SIGINT after this call. Pass it as
+/// `shutdown` to [`mount`].
 pub fn stop_signal() -> impl Future<Output = ()> {
     use tokio::signal::unix::{SignalKind, signal};
     let signals = (signal(SignalKind::terminate()), signal(SignalKind::interrupt()));
     async {
-        // Without handlers, the signals end the process by default.
+        // If the handlers can't be installed, the future never resolves. The signals then end the
+        // process by their default action.
         let (Ok(mut term), Ok(mut int)) = signals else { return std::future::pending().await };
         tokio::select! {
             _ = term.recv() => {}
@@ -173,7 +178,8 @@ pub async fn mount(
     finish(session, &fs, &MountPlace::of(&path), shutdown).await
 }
 
-/// The part of [`mount`] after the start.
+/// Serves an established mount until `shutdown` resolves or the mount is removed. Then unmounts if
+/// necessary, and syncs all written data.
 pub(crate) async fn finish(
     mut session: Session,
     fs: &FileSystem,
@@ -188,7 +194,8 @@ pub(crate) async fn finish(
     tokio::select! {
         end = session.ended() => {
             sync(fs).await;
-            // Programs have closed these files, and no call is left that could report their loss.
+            // Keeps sending queued changes for a long time, even through an outage. Programs have
+            // already closed these files, so no call is left that could report their loss.
             let sent = async {
                 while fs.stats().queued_batches > 0 {
                     tokio::time::sleep(Duration::from_millis(200)).await;
@@ -207,7 +214,8 @@ pub(crate) async fn finish(
     sync(fs).await;
     unmounted
         .map_err(|e| MountError::Unmount { path: path.to_owned(), error: io::Error::other(e) })??;
-    // An open file keeps the connection. Its program gets ENOTCONN when this process ends.
+    // A file that is still open keeps the FUSE connection alive after the unmount. After the
+    // timeout this process ends anyway, and that file's program gets ENOTCONN.
     match tokio::time::timeout(STOP_TIMEOUT, session.ended()).await {
         Ok(end) => end.map_err(failed)?,
         Err(_) => {
@@ -239,7 +247,8 @@ pub fn mount_table() -> Vec<(PathBuf, Mounted)> {
     mountinfo::of_kind(KIND)
 }
 
-/// Checks a mount point, and returns its absolute path. Removes an Ebbtide mount without a process.
+/// Checks that a mount point can be used, and returns its absolute path. Removes an old Ebbtide
+/// mount at that path if its server process has died.
 pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
     let to_error = |error: io::Error| match error.raw_os_error() {
         Some(libc::ENOENT) => MountError::Missing(point.to_owned()),
@@ -255,7 +264,8 @@ pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
         abort(&MountPlace::of(&path));
     }
     let path = point.canonicalize().map_err(to_error)?;
-    // The kernel may still have the attributes of a dead mount in its cache, but never a listing.
+    // Tests with a directory listing whether the mount's server is dead. A `stat` wouldn't do,
+    // because the kernel may answer it from its cache.
     let is_dead = || {
         let listed = std::fs::read_dir(&path);
         listed.is_err_and(|e| matches!(e.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED)))
@@ -276,9 +286,10 @@ pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
     check_device().map(|()| path)
 }
 
-/// Whether a mount hangs because its server is dead and has no supervisor. A thread of the dead
-/// server may wait in the kernel, and keep the connection open. A missing answer alone proves
-/// nothing: the supervisor may be in another namespace, and its server may wait for the cluster.
+/// Whether calls on a mount hang, because its server process is dead and has no supervisor. A
+/// thread of the dead server may still wait in the kernel, and so keep the FUSE connection open. A
+/// missing answer alone proves nothing: the supervisor may be in another namespace, and its server
+/// may be waiting for the cluster.
 fn is_stuck(path: &Path) -> bool {
     let ((answer, answered), own) = (std::sync::mpsc::channel(), path.to_owned());
     find_supervisor(path).is_none() && has_dead_orphan() && {
@@ -287,14 +298,16 @@ fn is_stuck(path: &Path) -> bool {
     }
 }
 
-/// Ends a mount's connection, whichever process has its device: all calls fail from now on.
+/// Aborts a mount's FUSE connection, no matter which process has /dev/fuse open. All calls on the
+/// mount fail from now on.
 pub(crate) fn abort(place: &MountPlace) {
     let (path, number) = (place.path(), place.device.trim_start_matches("0:"));
     if std::fs::write(format!("/sys/fs/fuse/connections/{number}/abort"), "1").is_err()
         && place.is_there()
         && mountinfo::at(path).is_some_and(|mounted| mounted.kind == KIND)
     {
-        // An open directory keeps the mount in its place, so that no program writes below it.
+        // A forced unmount aborts the connection. The open directory keeps the mount in place, so
+        // that programs get errors instead of writing to the local directory beneath it.
         let _open = rustix::fs::open(path, rustix::fs::OFlags::PATH, rustix::fs::Mode::empty());
         let _ = nix::mount::umount2(path, MntFlags::MNT_FORCE);
     }
@@ -312,7 +325,7 @@ pub fn check_device() -> Result<(), MountError> {
     }
 }
 
-/// Mounts a new connection to the kernel at an absolute path, and returns its device.
+/// Opens /dev/fuse, mounts it at the absolute path `path`, and returns its descriptor.
 pub fn attach(config: &MountConfig, path: &Path) -> Result<OwnedFd, MountError> {
     let mounted = match nix::unistd::geteuid().is_root() {
         true => mount_directly(config, path),
@@ -375,7 +388,8 @@ pub fn remount(path: &Path, read_only: bool) -> Result<(), MountError> {
         .map_err(|e| MountError::Remount { path: path.to_owned(), error: e.into() })
 }
 
-/// Unmounts a mount, unless it was detached.
+/// Unmounts the mount at `place`. Does nothing if its path no longer leads to this mount, so that
+/// another mount at that path is left alone.
 pub(crate) fn unmount_own(place: &MountPlace) -> Result<(), MountError> {
     if place.is_there() { unmount(place.path()) } else { Ok(()) }
 }
@@ -405,8 +419,9 @@ pub fn unmount(path: &Path) -> Result<(), MountError> {
     }
 }
 
-/// Sets a larger readahead, as root, in the kernel's settings of the mount. Through FUSE itself 128
-/// KiB is the maximum. If this fails, reads are only smaller.
+/// Raises the kernel's readahead for the mount with this device number (`major:minor`), through
+/// sysfs, which needs root. FUSE's own negotiation allows only 128 KiB. If this fails, the mount
+/// works with smaller reads.
 pub fn raise_read_ahead(device: &str) {
     let file = format!("/sys/class/bdi/{device}/read_ahead_kb");
     if let Err(e) = std::fs::write(&file, READ_AHEAD_KIB.to_string()) {

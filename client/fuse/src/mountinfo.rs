@@ -10,24 +10,27 @@ use std::path::{Path, PathBuf};
 pub struct Mounted {
     /// major:minor of the device, as in /sys/class/bdi.
     pub device: String,
-    /// The directory of the file system that it shows; `/`, unless it is a bind mount.
+    /// The directory within the file system that appears at the mount point: `/`, unless this is a
+    /// bind mount.
     pub root: String,
     pub(crate) kind: String,
     pub(crate) source: String,
-    /// The user who has mounted a file system of FUSE.
+    /// The id of the user who has mounted the file system. Only FUSE mounts have it.
     pub(crate) user: Option<u32>,
 }
 
-/// Where a mount was made. Another mount may be at that path by now.
+/// The path and the device number of a mount. The device number tells whether another mount has
+/// taken that path since.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct MountPlace {
     path: OsString,
-    /// As in [`Mounted`]. Empty if this process doesn't see the mount.
+    /// The mount's device number, as `major:minor`. Empty if the mount isn't in this process's
+    /// mount table.
     pub(crate) device: String,
 }
 
 impl MountPlace {
-    /// The place of the mount that is at an absolute path now.
+    /// The path and device number of the mount that is currently at the absolute path `path`.
     pub(crate) fn of(path: &Path) -> Self {
         Self { path: path.into(), device: at(path).map(|m| m.device).unwrap_or_default() }
     }
@@ -48,7 +51,7 @@ pub(crate) fn at(path: &Path) -> Option<Mounted> {
     find(&text, path.as_os_str().as_bytes())
 }
 
-/// All mounts of a kind, with their paths.
+/// All mounts of the file system type `kind`, with their mount points.
 pub(crate) fn of_kind(kind: &str) -> Vec<(PathBuf, Mounted)> {
     let text = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
     let mounts = all(&text).into_iter().filter(|(_, m)| m.kind == kind);
@@ -84,7 +87,8 @@ fn all(text: &[u8]) -> Vec<(Vec<u8>, Mounted)> {
     found
 }
 
-/// In that file, blanks, tabs, newlines and backslashes are written as octal escapes.
+/// Decodes a field of /proc/self/mountinfo, in which blanks, tabs, newlines and backslashes are
+/// written as octal escapes.
 fn unescape(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut i = 0;

@@ -1,12 +1,14 @@
-//! The numbers under which the kernel knows directories and files (docs/change/PROTOCOL.md, R134).
+//! FUSE node ids ("nodes"): the numbers by which the kernel refers to directories and files
+//! (docs/change/PROTOCOL.md, R134).
 //!
 //! The kernel has one name for each node of a directory. If a look-up finds the node in another
 //! parent, the kernel moves it there, but only if no rename runs; otherwise the call fails with
 //! ESTALE. So a directory that another client has moved gets an additional node. Programs see the
 //! same inode number, and files that are open below the old node stay valid.
 //!
-//! All handles of a node share its pages. So a file whose object was replaced gets an additional
-//! node, too. That node is computed from the file's lineage, and needs no record.
+//! The kernel has one page cache for each node id. So a file whose S3 object was replaced gets an
+//! additional node id, too. That id is computed from the file's lineage (its count of objects), and
+//! needs no record.
 
 use crate::notes::{MountRecord, Node, Notes};
 use ebb_client::{Attr, FileKind, InodeId, Note, Stat};
@@ -14,44 +16,50 @@ use ebb_dataplane_protocol::Lineage;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Directories are in 2,048 groups by a hash. Each group has one note in the journal.
+/// The tracked directories are hashed into 2^11 = 2,048 groups. Each group is saved as one record
+/// in the journal.
 const GROUP_BITS: u32 = 11;
-/// Limit of a group's nodes. Beyond it the oldest directory with only its usual node is dropped.
+/// Maximum number of FUSE node ids in one hash group. When it is reached, the oldest directory that
+/// has no additional node id is no longer tracked.
 const GROUP_NODES_MAX: usize = 50;
-/// Limit of an inode's nodes. Beyond it the oldest one is used again.
+/// Maximum number of FUSE node ids for one inode. When it is reached, the inode's oldest node id is
+/// reused.
 const NODES_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 struct Group {
-    /// The oldest one first.
+    /// The FUSE nodes of the directories in this hash group, oldest first.
     nodes: Vec<Node>,
     note: Option<Note>,
 }
 
-/// The nodes of the directories that the kernel knows, by group.
+/// Tracks the FUSE node ids of the directories that the kernel knows, with each node's parent.
 #[derive(Debug, Default)]
 pub(crate) struct Nodes {
     groups: Mutex<HashMap<u64, Group>>,
     notes: Notes,
 }
 
-/// The nodes that an inode can have, the usual one first.
+/// All FUSE node ids that an inode can have. The first is the inode's own number.
 fn numbers(inode: InodeId) -> impl Iterator<Item = u64> {
     [inode.number()].into_iter().chain(inode.other_numbers()).take(NODES_MAX)
 }
 
-/// The node of an inode that is no directory.
+/// The FUSE node id of an inode that is not a directory. The id changes each time the file's S3
+/// object is replaced, so that the kernel doesn't mix their pages.
 pub(crate) fn file_node(a: &Attr) -> u64 {
     let replaced = a.lineage.0.saturating_sub(1) as usize;
     numbers(a.inode).nth(replaced % NODES_MAX).unwrap_or(a.inode.number())
 }
 
-/// The nodes that a file has had up to a lineage. For `None`: all that it can have.
+/// The FUSE node ids that a file has had, one for each of its S3 objects up to `lineage`. For
+/// `None`: all node ids that the file can have.
 pub(crate) fn file_nodes(inode: InodeId, lineage: Option<Lineage>) -> impl Iterator<Item = u64> {
     numbers(inode).take(lineage.map_or(NODES_MAX, |lineage| lineage.0.max(1) as usize))
 }
 
-/// A fixed hash, because the next server must find the same group.
+/// The hash group in which a directory's nodes are tracked. The hash isn't random, because the
+/// mount's next server process must compute the same group.
 fn group_of(inode: InodeId) -> u64 {
     inode.number().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - GROUP_BITS)
 }
@@ -81,7 +89,8 @@ impl Nodes {
         self.groups.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the nodes of a group from an earlier process.
+    /// Restores one hash group of directory nodes from the journal of the mount's previous server
+    /// process.
     pub(crate) fn inherit(&self, nodes: &[Node], note: Note) {
         let nodes: Vec<_> = nodes.iter().map(|node| Node { lookups: 1, ..*node }).collect();
         if let Some(group) = nodes.first().map(|node| group_of(node.inode)) {
@@ -89,7 +98,9 @@ impl Nodes {
         }
     }
 
-    /// The node for a reply that shows a directory in the node `parent`.
+    /// Counts a look-up of the directory `inode` in the directory with the node id `parent`, and
+    /// returns the node id for the reply. If the kernel knows the directory only under another
+    /// parent, a new node id is used.
     pub(crate) fn look_up(&self, inode: InodeId, parent: u64) -> u64 {
         let mut all = self.all();
         let group = all.entry(group_of(inode)).or_default();
@@ -111,7 +122,8 @@ impl Nodes {
         number
     }
 
-    /// Records that the kernel has moved a directory from one node to another, in a rename.
+    /// Records that a rename has moved the directory `inode` from the parent with the FUSE node id
+    /// `from` to the parent `to`.
     pub(crate) fn moved(&self, inode: InodeId, from: u64, to: u64) {
         let mut all = self.all();
         let Some(group) = all.get_mut(&group_of(inode)) else { return };
@@ -125,8 +137,8 @@ impl Nodes {
         group.save(&self.notes);
     }
 
-    /// Records that the kernel has dropped so many look-ups of a node. Returns whether the inode
-    /// has no node left.
+    /// Handles a FORGET: subtracts `lookups` from the look-up count of the FUSE node id `number`.
+    /// Returns whether the kernel now has no node of that inode left.
     pub(crate) fn forget(&self, number: u64, lookups: u64) -> bool {
         let (mut all, inode) = (self.all(), InodeId::of_number(number));
         let Some(group) = all.get_mut(&group_of(inode)) else { return true };
@@ -138,7 +150,7 @@ impl Nodes {
         group.of(inode).next().is_none()
     }
 
-    /// The nodes that the kernel may have of an inode, the newest one last.
+    /// The FUSE node ids under which the kernel may know an inode, the newest last.
     pub(crate) fn of(&self, inode: InodeId) -> Vec<u64> {
         let all = self.all();
         let nodes = all.get(&group_of(inode)).into_iter().flat_map(|group| group.of(inode));
@@ -146,7 +158,7 @@ impl Nodes {
         if numbers.is_empty() { vec![inode.number()] } else { numbers }
     }
 
-    /// The parent of a directory, if it has one node.
+    /// The parent of a directory, if the kernel knows the directory under exactly one parent.
     pub(crate) fn parent(&self, inode: InodeId) -> Option<InodeId> {
         let all = self.all();
         let mut parents = all.get(&group_of(inode))?.of(inode).map(|node| node.parent);
@@ -158,10 +170,12 @@ impl Nodes {
     pub(crate) fn record(&self, a: &Attr) {
         let (mut all, mut is_due) = (self.all(), a.nlink == 0);
         let Some(group) = all.get_mut(&group_of(a.inode)) else { return };
-        // A directory in use is the last to be dropped.
+        // Moves the directory to the end of its hash group, so that a directory in use is the last
+        // to be evicted.
         group.nodes.sort_by_key(|node| node.inode == a.inode);
         for node in group.nodes.iter_mut().filter(|node| node.inode == a.inode) {
-            // The times change with each new name, which is not worth a write to the journal.
+            // Only a change of mode, owner or volume is journaled at once. The times change with
+            // each new entry, which is not worth a journal write.
             let Stat { mode, uid, gid, .. } = node.last;
             is_due |= (mode, uid, gid, node.volume) != (a.mode, a.uid, a.gid, a.volume);
             (node.last, node.volume) = (a.into(), a.volume);
@@ -171,7 +185,8 @@ impl Nodes {
         }
     }
 
-    /// The attributes of a directory that was removed, if the kernel still has it.
+    /// The last known attributes of a directory, for answering the kernel after the directory was
+    /// removed. `None` if the mount no longer tracks the directory.
     pub(crate) fn removed(&self, inode: InodeId) -> Option<Attr> {
         let Node { last, volume, .. } = *self.all().get(&group_of(inode))?.of(inode).next()?;
         let Stat { mode, uid, gid, atime, mtime, ctime } = last;
@@ -187,8 +202,8 @@ impl Nodes {
         })
     }
 
-    /// Whether a directory has several nodes. Then a change through one node doesn't update the
-    /// kernel's cache of the others.
+    /// Whether the kernel knows a directory under several FUSE node ids. Then a change through one
+    /// node id doesn't update the kernel's cache for the others.
     pub(crate) fn are_several(&self, inode: InodeId) -> bool {
         self.all().get(&group_of(inode)).is_some_and(|group| group.of(inode).count() > 1)
     }

@@ -6,17 +6,18 @@ use ebb_dataplane_protocol::{VolumeId, codec};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::sync::Arc;
 
-/// A node of a directory ([`crate::nodes`]).
+/// One FUSE node id under which the kernel knows a directory ([`crate::nodes`]).
 #[derive(Clone, Copy, Debug, Default, Archive, Serialize, Deserialize)]
 pub(crate) struct Node {
     pub(crate) inode: InodeId,
     pub(crate) number: u64,
-    /// The node of its parent; 0 if a rename has replaced it.
+    /// The FUSE node id of the parent directory. 0 if a rename has replaced this entry.
     pub(crate) parent: u64,
-    /// Replies with this node that the kernel has not forgotten.
+    /// The kernel's look-up count for this node id: replies that carried the id, minus those that
+    /// the kernel has forgotten.
     pub(crate) lookups: u64,
-    /// The last attributes, for an `fstat` after the directory is removed. The cluster no longer
-    /// has them then.
+    /// The directory's last known attributes, for an `fstat` after the directory is removed. The
+    /// cluster no longer has them then.
     pub(crate) last: Stat,
     pub(crate) volume: VolumeId,
 }
@@ -26,19 +27,21 @@ pub(crate) enum MountRecord {
     /// The current page of an open directory. `first` is the position of its first entry. `names`
     /// has the name before the page, and then the page's names. Each name ends with a NUL.
     Page { stream: u64, first: u64, names: Vec<u8> },
-    /// The nodes of some directories.
+    /// The FUSE node ids of the directories in one hash group.
     Nodes(Vec<Node>),
-    /// For a kernel that can't send requests again: the number of a recent request, and those of
-    /// the earlier ones that had no reply then.
+    /// Written only if the kernel can't resend requests: the unique id of a recent request, and the
+    /// ids of the earlier requests that had no reply at that time. The next server process answers
+    /// those with EIO.
     Requests { recent: u64, unanswered: Vec<u64> },
 }
 
-/// The journal, if the mount has one.
+/// Writes the mount's own records to the journal. Does nothing if the mount has no journal.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Notes(pub(crate) Option<Arc<Journal>>);
 
 impl Notes {
-    /// Writes a note, or replaces it.
+    /// Writes the record that `noted` builds to the journal. If `note` already holds a journal
+    /// entry, its content is replaced.
     pub(crate) fn write(&self, note: &mut Option<Note>, noted: impl FnOnce() -> MountRecord) {
         let Some(journal) = &self.0 else { return };
         let bytes = codec::encode(&noted());

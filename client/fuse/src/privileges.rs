@@ -4,7 +4,8 @@ use crate::shim::Shared;
 use ebb_client::{FileHandle, InodeId, Result};
 
 impl Shared {
-    /// fallocate(2).
+    /// Handles fallocate(2): grows the file to at least `end` bytes. With `ends_privileges`, first
+    /// clears the set-user-ID and set-group-ID bits.
     pub(crate) async fn extend(
         &self,
         inode: InodeId,

@@ -8,8 +8,9 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::path::Path;
 
-/// Whether a process runs no code any more. One of its threads may still wait in the kernel, for a
-/// request that only the next server can answer. Then its descriptors stay open.
+/// Whether a process has exited, or will never run code again. One thread of a killed process may
+/// still wait in the kernel, for a FUSE request that only the mount's next server can answer. Its
+/// descriptors then stay open.
 pub(crate) fn has_died(pid: Pid) -> bool {
     let state = |dir: &Path| {
         let stat = std::fs::read_to_string(dir.join("stat")).unwrap_or_default();
@@ -20,7 +21,8 @@ pub(crate) fn has_died(pid: Pid) -> bool {
     "ZX".contains(state(&dir)) && threads().all(|thread| "ZXD".contains(state(&thread.path())))
 }
 
-/// Whether this process sees a dead server that still has a thread, and has no supervisor.
+/// Whether /proc shows a mount's server process that has died, still has a thread in the kernel,
+/// and has no supervisor.
 pub(crate) fn has_dead_orphan() -> bool {
     let field = |pid: &str, name: &str| {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;

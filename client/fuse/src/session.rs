@@ -1,8 +1,8 @@
 //! Reads the kernel's requests, also before the cluster has answered.
 //!
-//! After a takeover, the server first has the kernel resend the requests that the previous server
-//! had read. These requests, and new ones, wait until the session at the metadata plane is taken
-//! over. They can be interrupted meanwhile, and have the usual timeout.
+//! When a new server process takes over a mount, it first has the kernel resend the requests that
+//! the previous server had read. These requests, and new ones, wait until the session at the
+//! metadata plane is taken over. Meanwhile they can be interrupted, and have the usual timeout.
 
 use crate::connection::{Connection, Reply};
 use crate::kernel::{Device, Operation, RESENT, Request};
@@ -18,18 +18,20 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{SetOnce, mpsc};
 
-/// If the kernel can't resend requests, the unanswered ones are noted in the journal each time the
-/// request numbers have grown by this much.
+/// If the kernel can't resend requests, the ids of the unanswered requests are written to the
+/// journal each time the request ids have grown by this much.
 const NOTE_EVERY: u64 = 1 << 14;
-/// For tests: with this variable the mount behaves as on a kernel without resend.
+/// The environment variable with which tests make the mount behave as if the kernel couldn't resend
+/// requests.
 const NO_RESEND: &str = "EBB_FUSE_NO_RESEND";
 
-/// What an earlier process has left for the mount.
+/// The mount's own journal records, as the previous server process has left them.
 #[derive(Default)]
 pub(crate) struct InheritedState {
     pub(crate) notes: Notes,
     pub(crate) noted: Vec<(MountRecord, Note)>,
-    /// The journal says which requests have had their effects.
+    /// Whether the journal has the previous process's session, and so tells which resent requests
+    /// have already had their effects.
     pub(crate) has_session: bool,
 }
 
@@ -37,7 +39,7 @@ pub(crate) struct InheritedState {
 pub(crate) struct Session {
     server: Arc<Server>,
     noted: Vec<(MountRecord, Note)>,
-    /// Each thread reports its end here.
+    /// Receives the result of each request-reading thread when that thread exits.
     ends: mpsc::Receiver<io::Result<()>>,
 }
 
@@ -49,14 +51,15 @@ struct Server {
     notes: Notes,
     has_session: bool,
     can_resend: AtomicBool,
-    /// The number of the request at which `requests` was written.
+    /// The unique id of the kernel request at which the unanswered requests were last written to
+    /// the journal.
     noted_at: AtomicU64,
     requests: Mutex<Option<Note>>,
 }
 
 impl Session {
-    /// Starts the threads that read requests. When this returns, all unanswered requests of an
-    /// earlier process have been read again.
+    /// Starts the threads that read the kernel's requests. When this returns, the requests that the
+    /// previous server process left unanswered have been read again.
     pub(crate) fn begin(
         device: OwnedFd,
         config: &MountConfig,
@@ -99,13 +102,15 @@ impl Session {
         Ok(Self { server, noted, ends })
     }
 
-    /// The calls that an earlier process has read, and that have no reply.
+    /// The unanswered system calls that the kernel has resent, because the mount's previous server
+    /// process had read them.
     pub(crate) fn repeated(&self) -> Vec<Arc<SystemCall>> {
         let all = self.server.connection.unanswered().into_iter();
         all.filter(|(unique, _)| unique & RESENT != 0).map(|(_, call)| call).collect()
     }
 
-    /// From now on `fs` answers the requests.
+    /// Attaches the connected file system `fs`, so that waiting and new kernel requests are
+    /// answered from now on.
     pub(crate) fn open(&mut self, fs: &FileSystem) {
         let Server { connection, config, runtime, notes, .. } = &*self.server;
         let shared = Shared::new(fs, connection, config, runtime, notes);
@@ -121,8 +126,10 @@ impl Session {
     }
 }
 
-/// Answers each request that an earlier process may have read with EIO. The kernel's request
-/// numbers go up in steps of two, and it ignores a reply to a number that waits for none.
+/// Answers with EIO each request that the previous server process may have read, for a kernel that
+/// can't resend them. The exact ids are unknown, so all ids near the last journaled id are tried.
+/// The kernel's request ids go up in steps of two, and it ignores a reply to an id that isn't
+/// waiting.
 fn fail_unanswered(device: &Device, requests: Option<MountRecord>) {
     let (recent, unanswered) = match requests {
         Some(MountRecord::Requests { recent, unanswered }) => (recent, unanswered),
@@ -166,13 +173,16 @@ impl Server {
             Operation::Destroy => drop(device.reply(request.unique, Ok(&[]))),
             Operation::Interrupt(unique) => match self.connection.interrupt(*unique) {
                 Some(watch) => drop(self.runtime.spawn(watch)),
-                // The kernel repeats the interrupt if the request still waits.
+                // The interrupted request is unknown here: it is answered, or not recorded yet.
+                // After EAGAIN the kernel repeats the interrupt if that request still waits.
                 None => drop(device.reply(request.unique, Err(libc::EAGAIN))),
             },
             Operation::Forget(nodes) => {
                 self.shared.get().inspect(|shared| shared.forget(nodes));
             }
-            // Without a journal, the first attempt may have had its effect.
+            // Without a journal, there is no telling whether the previous server process has
+            // already carried out this resent change. So it fails instead of possibly being applied
+            // twice.
             operation if request.is_resent() && !self.has_session && operation.changes() => {
                 device.reply(request.unique, Err(libc::EIO));
             }
@@ -202,11 +212,12 @@ impl Server {
         }
     }
 
-    /// Answers a request after the takeover has ended, and the request's file is open again.
+    /// Answers a request that must wait: until the session of the previous server process is taken
+    /// over, or until the request's file is opened again.
     async fn answer_later(self: Arc<Self>, bytes: Vec<u8>, mut reply: Reply) {
         let Some(request) = Request::parse(&bytes) else { return };
-        // These requests run even if their caller has given up, because they have something to
-        // clean up.
+        // Resent requests, closes and releases are carried out even after an interrupt or a
+        // timeout, because they have state to clean up.
         let must_run = request.is_resent()
             || matches!(request.operation, Operation::Flush(..) | Operation::Release(_));
         let (call, timeout) = (Arc::clone(&reply.call), ebb_client::Config::default().timeout);
@@ -235,8 +246,8 @@ impl Server {
     }
 }
 
-/// Returns when these calls have ended, but after a second at the latest, because a call may wait
-/// long for a lock.
+/// Waits until all `calls` are answered, but at most for a second, because a call may wait long for
+/// a file lock.
 pub(crate) async fn answered(calls: Vec<std::sync::Weak<SystemCall>>) {
     for _ in 0..200 {
         if calls.iter().all(|call| call.strong_count() == 0) {

@@ -16,7 +16,8 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::runtime::Handle;
 
-/// Work that may go on as a task.
+/// The future that answers a kernel request. It is first polled on the FUSE thread, and may
+/// continue as a tokio task.
 pub(crate) trait Work: Future<Output = ()> + Send + 'static {}
 impl<F: Future<Output = ()> + Send + 'static> Work for F {}
 
@@ -27,14 +28,16 @@ pub(crate) struct Shared {
     pub(crate) versions: Versions,
     pub(crate) models: Models,
     pub(crate) nodes: Arc<Nodes>,
-    /// For each thread whose open or truncate was refused once (R72): the file.
+    /// For each thread whose last open or truncate got ESTALE to force a new path look-up (R72):
+    /// the inode of that call. The thread's retry on the same inode is allowed.
     pub(crate) refused: Mutex<HashMap<u32, InodeId>>,
     streams: Mutex<Streams>,
     pub(crate) next_stream: AtomicU64,
     pub(crate) kernel: KernelCache,
     pub(crate) meter: Arc<Meter>,
     pub(crate) notes: Notes,
-    /// Locked while a file of an earlier process is opened again.
+    /// Held while a file that the previous server process had opened is opened again, so that only
+    /// one such reopen runs at a time.
     pub(crate) adopting: tokio::sync::Mutex<()>,
     pub(crate) runtime: Handle,
 }
@@ -64,7 +67,8 @@ impl Shared {
         }
     }
 
-    /// Takes the notes of an earlier process.
+    /// Restores the directory nodes and the open directories from the journal records of the
+    /// mount's previous server process.
     pub(crate) fn inherit(&self, noted: Vec<(MountRecord, Note)>) {
         for (noted, note) in noted {
             match noted {
@@ -82,7 +86,8 @@ impl Shared {
         self.streams.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The kernel has dropped so many look-ups of these nodes.
+    /// Handles a FORGET: the kernel has dropped look-ups of FUSE nodes. `nodes` has each node id
+    /// with the number of dropped look-ups.
     pub(crate) fn forget(&self, nodes: &[(u64, u64)]) {
         for (node, lookups) in nodes {
             if self.nodes.forget(*node, *lookups) {
@@ -91,7 +96,8 @@ impl Shared {
         }
     }
 
-    /// Starts to answer a call.
+    /// Counts a kernel request of the kind `call` in the stats, and runs `f`, which answers the
+    /// request.
     pub(crate) fn start<F: Work>(
         self: &Arc<Self>,
         call: Call,
@@ -101,7 +107,8 @@ impl Shared {
         self.resume(self.meter.begin(call), reply, f);
     }
 
-    /// Goes on with a call that could not be answered at once.
+    /// Runs `f` to answer a kernel request that is already counted in the stats, but could not be
+    /// answered at once.
     pub(crate) fn resume<F: Work>(
         self: &Arc<Self>,
         call: RunningCall,
@@ -109,7 +116,8 @@ impl Shared {
         f: impl FnOnce(Arc<Self>, Reply) -> F,
     ) {
         let (meter, system_call) = (Arc::clone(&self.meter), Arc::clone(&reply.call));
-        // Not an async block, which would store the future twice.
+        // This uses `map`, because an async block would store the inner future twice, and so double
+        // the size of the task.
         self.spawn(|shared| system_call.run(f(shared, reply)).map(move |()| meter.end(call)));
     }
 

@@ -9,7 +9,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
-/// Limit of recorded threads whose calls were refused.
+/// Maximum number of threads for which the mount remembers that their last open or truncate got
+/// ESTALE.
 const REFUSED_MAX: usize = 10_000;
 
 /// Whether the error means that the inode no longer exists.
@@ -18,9 +19,11 @@ fn is_gone(e: &ClientError) -> bool {
 }
 
 impl Shared {
-    /// From now on the kernel drops the pages of open files that other clients change (R153).
+    /// Registers the callback that drops the kernel's cached pages of an open file when another
+    /// client changes the file (R153).
     pub(crate) fn drop_old_pages(self: &Arc<Self>) {
-        // The file system outlives the mount, and must not keep its device open.
+        // The callback holds only a weak reference: the file system outlives the mount, and must
+        // not keep /dev/fuse open.
         let mount = Arc::downgrade(self);
         self.fs.on_changed_bytes(Box::new(move |inode, end| {
             let mount = mount.upgrade();
@@ -35,8 +38,9 @@ impl Shared {
         }));
     }
 
-    /// Opens a file. If the node has the pages of an object that was replaced, the open is refused
-    /// once (R134).
+    /// Opens a file. If the file's S3 object was replaced since the kernel got this FUSE node id,
+    /// the open first fails with ESTALE. The kernel then looks the path up again, and gets a node
+    /// id without the old pages (R134).
     pub(crate) async fn open(
         &self,
         node: u64,
@@ -68,9 +72,9 @@ impl Shared {
         self.fs.setattr(inode, set).await
     }
 
-    /// Refuses to write to a file without a name, because the data would be lost
-    /// (docs/change/PROTOCOL.md, R72). The kernel may have found the file by a name that another
-    /// client has just removed.
+    /// Fails with ESTALE if the file has been unlinked, because data written to it would be lost
+    /// (docs/change/PROTOCOL.md, R72). The kernel may have found the file by a cached name that
+    /// another client has just removed.
     async fn check_named(&self, inode: InodeId, thread: u32) -> Result<()> {
         match self.fs.getattr(inode).await?.nlink {
             0 => Err(self.refuse_once(inode, thread)),
@@ -78,8 +82,9 @@ impl Shared {
         }
     }
 
-    /// After this error the kernel looks up the whole path again. If the same thread then asks for
-    /// the same node once more, it uses a descriptor (`/proc/self/fd`), and the call is allowed.
+    /// Returns ESTALE, after which the kernel looks up the whole path again, and records that
+    /// `thread` got this error. If the same thread then asks for the same inode again, it reaches
+    /// the file through a descriptor (`/proc/self/fd`), and that call is allowed.
     fn refuse_once(&self, inode: InodeId, thread: u32) -> ClientError {
         let mut refused = self.refused();
         if refused.len() >= REFUSED_MAX {
@@ -89,7 +94,8 @@ impl Shared {
         ClientError::Stale
     }
 
-    /// Whether the last call of a thread was refused for this file.
+    /// Whether the last open or truncate of `thread` got ESTALE for this inode, so that this call
+    /// is the kernel's retry. Clears that record.
     fn was_refused(&self, inode: InodeId, thread: u32) -> bool {
         self.refused().remove(&thread) == Some(inode)
     }
@@ -98,16 +104,16 @@ impl Shared {
         self.refused.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The last attributes of a directory, if the error means that it was removed while a process
-    /// has it open. `None` if the client has only lost access to it. Such a directory must not
-    /// appear empty, because a backup of it would be empty, too.
+    /// If the error `e` means that the directory `inode` was removed while a process has it open,
+    /// returns the directory's last attributes. Returns `None` if the client has only lost access
+    /// to the directory: it must not appear empty then, because a backup of it would be empty, too.
     pub(crate) async fn removed(&self, inode: InodeId, e: &ClientError) -> Option<Attr> {
         let last = self.nodes.removed(inode).filter(|_| is_gone(e))?;
         self.fs.is_in_reach(inode, last.volume).await.ok()?.then_some(last)
     }
 
-    /// Passes `found` on. For a removed directory that is still open, returns its last attributes
-    /// with `set` applied.
+    /// Returns `found`, unless it is the error for a removed directory that a process still has
+    /// open. Then returns that directory's last attributes, with `set` applied.
     pub(crate) async fn or_removed(
         &self,
         inode: InodeId,

@@ -12,14 +12,15 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
-/// The extended attribute with the stats.
+/// The name of the extended attribute from which `ebb stats` reads a mount's stats.
 pub(crate) const XATTR: &str = "system.ebb.stats";
 /// An extended attribute for tests: `1` at a directory that is delegated to this mount, else `0`.
 pub(crate) const DELEGATED_XATTR: &str = "system.ebb.delegated";
-/// The kernel passes on no larger value.
+/// The kernel's maximum size for the value of an extended attribute.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
-/// The upper bounds of the buckets of a call's time, in µs. One more bucket has the rest.
+/// The upper bounds of the latency histogram's buckets, in µs. One more bucket counts all slower
+/// calls.
 pub const BOUNDS_US: [u64; 13] = [
     10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 100_000, 300_000, 1_000_000, 3_000_000,
     10_000_000,
@@ -41,10 +42,10 @@ calls! {
     Statfs Fallocate Setxattr Getxattr Listxattr Removexattr
 }
 
-/// The calls of one kind.
+/// The count and the latencies of the kernel's requests of one kind, such as `lookup`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Calls {
-    /// Calls that have begun.
+    /// Number of calls that have begun, including those still running.
     pub count: u64,
     /// The total time of the calls that have ended, in µs.
     pub total_us: u64,
@@ -53,12 +54,13 @@ pub struct Calls {
 }
 
 impl Calls {
-    /// Calls that have ended.
+    /// Number of calls that have ended.
     pub fn ended(&self) -> u64 {
         self.buckets.iter().sum()
     }
 
-    /// A time within which so many percent of the calls ended. `None`: more than the last bound.
+    /// An upper bound, in µs, for the latency of the fastest `percent` percent of the calls.
+    /// `None`: that percentile is above the histogram's last bound.
     pub fn within_us(&self, percent: u64) -> Option<u64> {
         let (wanted, mut seen) = ((self.ended() * percent).div_ceil(100), 0);
         let bucket = self.buckets.iter().position(|count| {
@@ -80,18 +82,18 @@ impl Calls {
 /// The stats of a mount.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountStats {
-    /// The mount's process.
+    /// The process id of the mount's server.
     pub pid: u32,
     /// The time that the stats cover, in ms.
     pub elapsed_ms: u64,
     /// The kernel's calls, by their names in FUSE. Kinds without a call are left out.
     pub calls: BTreeMap<String, Calls>,
-    /// Requests to the cluster, and buffers.
+    /// The client's requests to the cluster, and the sizes of its buffers.
     #[serde(flatten)]
     pub client: ClientStats,
-    /// Memory of the process.
+    /// The resident memory of the mount's server process, in bytes.
     pub resident_bytes: u64,
-    /// The most memory that the process has had.
+    /// The peak resident memory of the mount's server process, in bytes.
     pub resident_bytes_max: u64,
 }
 
@@ -103,7 +105,8 @@ impl MountStats {
         Ok(serde_json::from_slice(&text[..bytes])?)
     }
 
-    /// The calls and requests since the `earlier` sample. The memory sizes are those of `self`.
+    /// The difference between these stats and an `earlier` sample. Memory sizes are not subtracted:
+    /// they are those of `self`.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         let calls = self.calls.iter().map(|(name, calls)| {
@@ -125,7 +128,7 @@ struct Counter {
     buckets: [AtomicU64; BUCKETS],
 }
 
-/// The counters of a mount.
+/// Counts and times the kernel's requests to one mount, by kind of request.
 #[derive(Debug)]
 pub struct Meter {
     mounted: Instant,
@@ -144,8 +147,8 @@ impl Default for Meter {
 pub(crate) struct RunningCall(Call, Instant);
 
 impl Meter {
-    /// Counts a call at its start, so that a program that has its reply finds the call in the
-    /// stats.
+    /// Counts a kernel request when it starts. So a program that reads the stats right after its
+    /// call has returned always finds that call counted.
     pub(crate) fn begin(&self, call: Call) -> RunningCall {
         self.counters[call as usize].count.fetch_add(1, Relaxed);
         RunningCall(call, Instant::now())

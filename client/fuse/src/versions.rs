@@ -1,4 +1,5 @@
-//! Records which version the kernel has of each file, to keep its caches right (close-to-open).
+//! Records which version of each file the kernel has cached, in order to give close-to-open
+//! consistency.
 //!
 //! At an open, the kernel may keep its cached pages only if the file has not changed since they
 //! were read. If another client has changed the file, the kernel must also drop the old attributes.
@@ -8,14 +9,16 @@ use ebb_metaplane_protocol::object::Etag;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Limit of recorded inodes. Beyond it all records are dropped, which costs a few cache misses.
+/// Maximum number of files whose cached versions are recorded. When it is reached, all records are
+/// dropped, which costs a few cache misses.
 const FILES_MAX: usize = 100_000;
-/// Limit of recorded opens of one file. Beyond it the oldest is dropped, and its reads are not
-/// noticed.
+/// Maximum number of recorded opens of one file that are waiting for their first read. Beyond it
+/// the oldest open is dropped, and its reads no longer confirm that the old pages are gone.
 const OPENS_MAX: usize = 16;
 
-/// Two equal keys mean the same bytes. Each commit, truncate and change by another tool changes the
-/// etag or the lineage. The ctime changes earlier: a commit may report a write before its bytes.
+/// Identifies a version of a file's bytes by lineage, etag and ctime: equal keys mean equal bytes.
+/// Each commit, truncate and change by another tool changes the etag or the lineage. The ctime is
+/// included because it changes earlier: a commit may report a write before that write's bytes.
 type Key = (u64, Etag, Time);
 
 fn key(a: &Attr) -> Key {
@@ -26,15 +29,17 @@ fn key(a: &Attr) -> Key {
 struct Entry {
     /// The version of the attributes that the kernel got last.
     sent_attrs: Option<Key>,
-    /// The version of the kernel's cached pages; `None` if this client wrote to the file.
+    /// The file version that the kernel's cached pages belong to. `None` if that is unknown, for
+    /// example after a write by this client.
     pages: Option<Key>,
-    /// The version that the pages will have once the old ones are gone, and the opens that make the
-    /// kernel drop the old ones. The kernel does that only after the reply to the open. Until then,
-    /// another open must not keep the pages.
+    /// The file version that the cached pages will have once the kernel has dropped the old pages,
+    /// and the opens that make the kernel drop them. The kernel does that only after the reply to
+    /// such an open. Until then, no other open may tell the kernel to keep its pages.
     next_pages: Option<(Key, Vec<FileHandle>)>,
 }
 
-/// What the kernel's caches may keep at an open.
+/// Whether the kernel's cached pages and attributes of a file are still valid when the file is
+/// opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AtOpen {
     /// The kernel's pages are still valid.
@@ -71,8 +76,9 @@ impl Versions {
         self.with(inode, |e| (e.pages, e.next_pages) = (None, None));
     }
 
-    /// Records an open, at which the file has the attributes `a`. For a lock, `file` is `None`, and
-    /// the caller drops the pages itself.
+    /// Records an open of a file with the attributes `a`, and returns whether the kernel's caches
+    /// of the file are still valid. For a new file lock, `file` is `None`, and the caller drops the
+    /// pages itself.
     pub(crate) fn opened(&self, a: &Attr, file: Option<FileHandle>, write: bool) -> AtOpen {
         self.with(a.inode, |e| {
             let now = key(a);
@@ -89,12 +95,14 @@ impl Versions {
         })
     }
 
-    /// Records a read. It shows that the kernel has completed the open of that file.
+    /// Records a read through the handle `file`. A read proves that the kernel has completed that
+    /// handle's open, and so has dropped the outdated pages.
     pub(crate) fn read(&self, inode: InodeId, file: FileHandle) {
         self.old_pages_are_gone(inode, |(_, opens)| opens.contains(&file));
     }
 
-    /// Records that the kernel has dropped the pages, after a lock with these attributes.
+    /// Records that the kernel has dropped a file's outdated pages after a file lock, at which the
+    /// file had the attributes `a`.
     pub(crate) fn dropped(&self, a: &Attr) {
         self.old_pages_are_gone(a.inode, |(next, _)| *next == key(a));
     }
@@ -107,7 +115,7 @@ impl Versions {
         }
     }
 
-    /// The kernel has dropped the inode.
+    /// Drops the record of an inode that the kernel has forgotten.
     pub(crate) fn forget(&self, inode: InodeId) {
         self.entries().remove(&inode);
     }

@@ -19,7 +19,8 @@ fn mode(flags: i32) -> Option<XattrMode> {
     }
 }
 
-/// Replies with the bytes, or with their number if `size` is 0.
+/// Replies to getxattr or listxattr: with `bytes`, or only with their length if the caller's buffer
+/// `size` is 0. ERANGE if they don't fit.
 fn answer(what: &str, bytes: Result<Vec<u8>>, size: u32, reply: Reply) {
     match bytes {
         Ok(bytes) if size == 0 => drop(reply.ok(&Body::size(bytes.len() as u32))),
@@ -91,7 +92,8 @@ impl Shared {
     ) {
         self.start(Call::Listxattr, reply, async move |s, reply| {
             let names = s.fs.xattrs(inode).await.map(|xattrs| {
-                // The headers of an object are no attribute that `cp -a` should copy.
+                // The attribute with an S3 object's HTTP headers is not listed, so that `cp -a`
+                // doesn't copy it.
                 let shown =
                     |name: &[u8]| name != HEADERS && (is_root || !name.starts_with(b"trusted."));
                 let names = xattrs.into_iter().map(|(name, _)| name).filter(|name| shown(name));

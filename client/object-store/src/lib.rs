@@ -48,12 +48,12 @@ use std::ops::Range;
 use std::sync::Arc;
 
 const STORE: &str = "Ebbtide";
-/// Bytes of one item of a stream.
+/// Maximum number of bytes in one item of the stream that a get returns.
 const PIECE: u64 = 4 << 20;
-/// Deletes that run at a time.
+/// Maximum number of deletes that run at the same time.
 const CONCURRENCY: usize = 16;
 
-/// A cluster as an object store.
+/// An [`ObjectStore`] whose objects are the files of an Ebbtide cluster.
 #[derive(Clone, Debug)]
 pub struct EbbtideStore {
     client: Client,
@@ -73,8 +73,8 @@ impl EbbtideStore {
         Self { client }
     }
 
-    /// Runs a call that makes an object. If empty directories have its name, they are removed, and
-    /// the call runs again.
+    /// Runs `call`, which creates the object at `location`. If a directory without any files is in
+    /// the way, removes that directory, and runs `call` again.
     async fn making<T, F>(&self, location: &Path, call: impl Fn() -> F) -> ebbtide::Result<T>
     where
         F: Future<Output = ebbtide::Result<T>>,
@@ -82,7 +82,8 @@ impl EbbtideStore {
         match call().await {
             Err(e) if matches!(e.kind(), ErrorKind::IsDirectory | ErrorKind::AlreadyExists) => {
                 let was_cleared = self.clear(location).await?;
-                // Another put may have removed the directory meanwhile.
+                // After `IsDirectory` the call is repeated even if nothing was removed here,
+                // because another put may have removed the directory meanwhile.
                 if was_cleared || e.kind() == ErrorKind::IsDirectory {
                     call().await
                 } else {
@@ -93,14 +94,16 @@ impl EbbtideStore {
         }
     }
 
-    /// Removes a directory without objects below it. Returns whether the name is free now.
+    /// Removes the directory tree at `location`, provided that it contains no files. Returns
+    /// whether the name is free now.
     async fn clear(&self, location: &Path) -> ebbtide::Result<bool> {
         let removed = async {
             let mut dirs = vec![location.to_string()];
             let mut below = std::pin::pin!(self.client.walk(location.as_ref()));
             while let Some(meta) = below.try_next().await? {
                 if meta.kind != Kind::Directory {
-                    // The directory refuses its removal, with the right error.
+                    // The tree has a file, so it stays. Only the top directory's removal is tried,
+                    // which fails with the right error.
                     dirs.truncate(1);
                     break;
                 }
@@ -121,7 +124,8 @@ impl EbbtideStore {
         }
     }
 
-    /// The error of a copy or a rename, with the path that it is about.
+    /// Converts the error of a copy or a rename, and decides whether it is about the source or the
+    /// target path.
     async fn on_either(&self, from: &Path, to: &Path, e: ebbtide::Error) -> Error {
         match self.client.stat(from.as_ref()).await {
             Ok(meta) if meta.kind == Kind::File && e.kind() != ErrorKind::NotFound => on_put(to)(e),
@@ -130,7 +134,8 @@ impl EbbtideStore {
     }
 }
 
-/// Like [`on`], for an object that is being made. Other objects may be in the way of its path.
+/// Converts the error of a put, like [`on`]. But a file or directory that blocks the object's path
+/// gives `Error::Generic`, not `Error::NotFound`.
 fn on_put(location: &Path) -> impl Fn(ebbtide::Error) -> Error + '_ {
     move |e| match e.kind() {
         ErrorKind::IsDirectory | ErrorKind::NotDirectory => {
@@ -144,7 +149,8 @@ fn on(location: &Path) -> impl Fn(ebbtide::Error) -> Error + '_ {
     move |e| {
         let (path, kind, source) = (location.to_string(), e.kind(), Box::new(e));
         match kind {
-            // Directories are no objects.
+            // A directory is not an object, so a path that leads to a directory, or through a file,
+            // counts as not found.
             ErrorKind::NotFound | ErrorKind::IsDirectory | ErrorKind::NotDirectory => {
                 Error::NotFound { path, source }
             }
@@ -346,18 +352,18 @@ fn result(
     }
 }
 
-/// A listing, which is empty if there is no such directory.
+/// Drops `NotFound` errors from a listing, so that a missing directory is listed as empty.
 fn existing<T: Send + 'static>(
     items: BoxStream<'static, Result<T>>,
 ) -> BoxStream<'static, Result<T>> {
     items.filter(|item| std::future::ready(!matches!(item, Err(Error::NotFound { .. })))).boxed()
 }
 
-/// An object that is written in parts.
+/// A multipart upload: an object that is written in parts, and appears when it is completed.
 #[derive(Debug)]
 struct Upload {
     location: Path,
-    /// `None` after the upload was completed or aborted.
+    /// The writer of the object's file. `None` after the upload was completed or aborted.
     writer: Option<Arc<Writer>>,
     length: u64,
 }

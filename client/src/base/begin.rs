@@ -15,22 +15,23 @@ type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
 enum PollState {
     /// The calling thread is polling the work.
     Polling,
-    /// The work was woken during that poll.
+    /// The work's waker was called while the calling thread was still polling the work.
     Woken,
-    /// The work waits for a wake.
+    /// The work has returned `Pending`, and is stored here until its waker is called.
     Parked(Work),
-    /// The work is done, or has become a task of the runtime, which has its own wakers.
+    /// The work has finished, or was spawned as a task of the runtime, which has its own wakers.
     Gone,
 }
 
-/// The waker for the first poll. It owns the work while that is parked.
+/// The waker that [`begin`] uses for the first poll of the work. The waker owns the work while the
+/// work is parked.
 struct FirstPoll {
     runtime: Handle,
     state: Mutex<PollState>,
 }
 
 impl FirstPoll {
-    /// Sets the next state, and returns the previous one.
+    /// Replaces the poll state by the result of `to`, and returns the previous state.
     fn change(&self, to: impl FnOnce(&PollState) -> PollState) -> PollState {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let next = to(&state);
@@ -49,7 +50,8 @@ impl Wake for FirstPoll {
             PollState::Parked(_) | PollState::Gone => PollState::Gone,
         });
         if let PollState::Parked(work) = was {
-            // The first poll as a task replaces all earlier wakers.
+            // The runtime polls the new task at once, which registers the task's own waker in place
+            // of this waker.
             self.runtime.spawn(work);
         }
     }

@@ -1,4 +1,5 @@
-//! A limit of bytes in memory (I9). Waiting tasks are woken when bytes are returned.
+//! A limit on the bytes that buffers hold in memory (I9). Tasks that wait for space are woken when
+//! bytes are given back.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Notify;
@@ -21,7 +22,8 @@ impl Budget {
         used == 0 || used.saturating_add(bytes) <= self.limit
     }
 
-    /// Takes `bytes` if they are free.
+    /// Reserves `bytes` of the memory budget. Returns `false`, and reserves nothing, if they don't
+    /// fit.
     pub(crate) fn try_take(&self, bytes: usize) -> bool {
         self.used
             .fetch_update(Ordering::AcqRel, Ordering::Acquire, |used| {
@@ -30,7 +32,8 @@ impl Budget {
             .is_ok()
     }
 
-    /// Takes `bytes` even if that exceeds the limit. For data that is in memory already.
+    /// Reserves `bytes` even if that exceeds the limit. Use this for data that is in memory
+    /// already.
     pub(crate) fn take(&self, bytes: usize) {
         self.used.fetch_add(bytes, Ordering::AcqRel);
     }
@@ -45,7 +48,8 @@ impl Budget {
         self.returned.notify_waiters();
     }
 
-    /// Returns when `bytes` are free, without taking them. Calls `free_some` before each wait.
+    /// Waits until `bytes` fit into the budget, without reserving them. Calls `free_some` before
+    /// each wait, so that the caller can start to free memory.
     pub(crate) async fn wait_for(&self, bytes: usize, mut free_some: impl FnMut()) {
         loop {
             let returned = self.returned.notified();
@@ -59,7 +63,7 @@ impl Budget {
         }
     }
 
-    /// Bytes that are taken now.
+    /// The number of bytes that are reserved now.
     pub(crate) fn used(&self) -> usize {
         self.used.load(Ordering::Acquire)
     }

@@ -10,48 +10,53 @@ const WRITE_WINDOW_DEFAULT: usize = 16;
 const READ_CACHE_BYTES_DEFAULT: usize = 64 << 20;
 /// The default of [`Config::timeout`].
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
-/// How long a write waits for space while nothing is flushed, before it fails with ENOSPC.
+/// How long a write waits for space on full data nodes while no flush to S3 makes progress. Then
+/// the write fails with ENOSPC.
 pub(crate) const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout of one data request. A read of data that no node caches waits for S3.
+/// Timeout of one request to a data node. It must allow for a read that misses the node's cache,
+/// and waits for S3.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// Read-ahead data older than this is fetched again.
+/// Maximum age of readahead data. Older data is dropped, and fetched again if it is needed.
 pub(crate) const READ_AGE_MAX: Duration = Duration::from_secs(2);
-/// While this client writes a file, it answers `stat` from its own attributes if they are younger
-/// than this.
+/// While this client writes a file, the client answers `stat` without a request, as long as its
+/// copy of the file's attributes is younger than this.
 pub(crate) const ATTR_AGE_MAX: Duration = Duration::from_secs(1);
-/// Connections per core for writes and large reads. Small reads use one more.
+/// Number of connections ("lanes") to each core of a data node for writes and large reads. Small
+/// reads use one more connection.
 pub(crate) const LANES: u32 = 2;
 
 /// Limits of one [`crate::FileSystem`]. The defaults keep a mount well under 512 MiB.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Written bytes that are not acknowledged yet, over all files. A writer waits when the limit
-    /// is reached.
+    /// Maximum number of written bytes that no data node has acknowledged yet, over all files. A
+    /// writer waits when the limit is reached.
     pub write_buffer_bytes: usize,
-    /// Size at which a buffered range is sent. It divides the size of a chunk.
+    /// Size in bytes at which a buffered range of written data (a segment) is sent to a data node.
+    /// Must divide the size of a chunk.
     pub segment_bytes: usize,
-    /// Data writes in flight at once, over all files.
+    /// Maximum number of write requests in flight to data nodes, over all files.
     pub write_window: usize,
     /// Age at which buffered data and attribute changes are sent without an fsync or close.
     pub write_age_max: Duration,
-    /// Bytes of data read ahead, over all files.
+    /// Maximum number of bytes of readahead data in memory, over all files.
     pub read_cache_bytes: usize,
-    /// How far readahead goes in one file.
+    /// Maximum number of bytes that readahead fetches beyond the current read, in one file.
     pub read_window_bytes: u64,
-    /// Size of a readahead request. It divides the size of a chunk.
+    /// Size in bytes of one readahead request. Must divide the size of a chunk.
     pub read_block_bytes: u64,
-    /// Timeout of a call, then it fails with EIO. It must cover a leader change and a node's
-    /// restart.
+    /// How long a call waits for servers before it fails with EIO. Must be longer than a leader
+    /// election and a data node's restart.
     pub timeout: Duration,
-    /// Lets changes in a delegated directory return before they are durable: creates, closes of
-    /// small new files, removals and changes of attributes (docs/change/PROTOCOL.md, R143). A mount
-    /// sets this.
+    /// Whether system calls in a delegated directory may return before their changes are durable.
+    /// This applies to creates, closes of small new files, removals and changes of attributes
+    /// (docs/change/PROTOCOL.md, R143). A mount turns this on.
     pub queues_changes: bool,
-    /// An open compares a file with its S3 object, unless the file is leased and the last
-    /// comparison is younger than this.
+    /// Maximum age of the leader's last comparison of a file with its S3 object, for an open that
+    /// uses a cached lease. After that, the open sends a request, so that changes by other S3 tools
+    /// are noticed.
     pub compare_age_max: Duration,
-    /// Whether the bytes of small files stay in memory after their close, while their leases last.
-    /// A mount leaves that to the kernel.
+    /// Whether the client caches the bytes of small files after their close, while their leases
+    /// last. A mount turns this off, because the kernel's page cache has the bytes.
     pub keeps_small_files: bool,
     /// Whether the client is in the process-wide list that [`crate::Cluster::close_all`] closes. A
     /// program that forks should turn this off: the child could inherit the list's lock while it is

@@ -1,10 +1,11 @@
-//! Waiting within the deadline of a call.
+//! Locks a mutex without waiting past the deadline of a call.
 
 use crate::Result;
 use crate::base::error::ClientError;
 use ebb_rpc::awake::Instant;
 
-/// Locks a mutex, or fails at `deadline`. For mutexes that are held while a server is awaited.
+/// Locks a mutex, or fails at `deadline`. Use this for a mutex whose holder may be waiting for a
+/// server.
 pub(crate) async fn lock_until<T>(
     lock: &tokio::sync::Mutex<T>,
     deadline: Instant,

@@ -8,7 +8,7 @@ use ebb_rpc::RpcError;
 /// handles.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The metadata plane refused.
+    /// The metadata plane has refused the call with this file-system error.
     #[error(transparent)]
     Fs(#[from] FsError),
     /// The metadata plane did not reply.
@@ -20,18 +20,18 @@ pub enum ClientError {
     /// The metadata servers have another wire version.
     #[error("{0}")]
     WireVersion(String),
-    /// A chunk could not be read or written before the timeout.
+    /// A read from a data node, or a write to one, has failed or timed out.
     #[error("{what} of bytes {start}..{end} of inode {inode}: {why}")]
     Data {
-        /// "read" or "write".
+        /// The kind of request that failed: "read" or "write".
         what: &'static str,
-        /// The file.
+        /// The inode number of the file.
         inode: u64,
-        /// First byte.
+        /// Offset in the file of the first byte of the failed range.
         start: u64,
-        /// One past the last byte.
+        /// End offset of the failed range (exclusive).
         end: u64,
-        /// The last error.
+        /// The error message of the last attempt.
         why: String,
     },
     /// The session expired, or the node was lost, before a write's result was known. The write is
@@ -40,13 +40,14 @@ pub enum ClientError {
         "a write to inode {inode} has no known result, because its session expired or its node was lost: it may be missing (request {request})"
     )]
     WriteLost {
-        /// The file.
+        /// The inode number of the file.
         inode: u64,
-        /// The write's id in the logs.
+        /// The request id of the write, as it appears in the logs of client and servers.
         request: RequestId,
     },
-    /// The session expired while the result of a change to names or attributes was unknown. The
-    /// change is not repeated, because another client may have changed the same since (I7).
+    /// The session expired before the client learned whether a change to names or attributes was
+    /// made. The change is not repeated, because another client may have changed the same names or
+    /// attributes since (I7).
     #[error(
         "the session expired before the reply to a change arrived: the change may have happened or not (request {0})"
     )]
@@ -63,17 +64,19 @@ pub enum ClientError {
     /// The path is not valid.
     #[error("invalid path: {0}")]
     Path(String),
-    /// Larger than the largest possible file.
+    /// The write would make the file larger than the maximum file size.
     #[error("file too large")]
     TooLarge,
-    /// An earlier server of this mount has died with writes that it could not hand over.
+    /// Writes that were not synced yet are lost: an earlier server process of this mount has died,
+    /// and this process could not recover them from the journal.
     #[error("unsynced writes were lost with an earlier process of this mount")]
     UnsyncedLost,
-    /// Queued changes could not be made durable, although their calls had returned. Later changes
-    /// fail, because they may depend on the lost ones.
+    /// Queued changes of names or attributes could not be made durable, although their system calls
+    /// had already returned success. Later changes fail, because they may depend on the lost
+    /// changes.
     #[error("earlier changes may be lost, so later ones fail (a library must connect again): {0}")]
     ChangesLost(String),
-    /// A signal ended a wait. The call has had no effect.
+    /// A signal has interrupted the call while it was waiting. The call has had no effect.
     #[error("interrupted")]
     Interrupted,
     /// Too many symbolic links.
@@ -120,8 +123,8 @@ impl ClientError {
         }
     }
 
-    /// Whether the cluster refuses this client, because its key, token or wire version is wrong. A
-    /// retry helps only after that was corrected.
+    /// Whether the cluster refuses this client, because the client's key, token or wire version is
+    /// wrong. Retries fail until that setting is corrected.
     pub fn is_shut_out(&self) -> bool {
         matches!(self, Self::WrongKey(_) | Self::WireVersion(_) | Self::Fs(FsError::Denied(_)))
     }
@@ -137,7 +140,8 @@ impl ClientError {
     }
 }
 
-/// The error for a reply of the wrong kind: a bug, or another version.
+/// Builds the error for a reply whose type doesn't match the request. The cause is a bug, or a
+/// server of another version.
 pub(crate) fn unexpected(response: &Response) -> ClientError {
     let kind = match response {
         Response::Op(_) | Response::Leased(..) => "an operation",

@@ -14,7 +14,7 @@ pub(crate) mod stats;
 
 use ebb_metaplane_protocol::attr::Time;
 
-/// The client's clock, in the metadata plane's format.
+/// The current wall-clock time of this machine, in nanoseconds since the Unix epoch.
 pub(crate) fn now() -> Time {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     Time(since.map_or(0, |d| i64::try_from(d.as_nanos()).unwrap_or(i64::MAX)))

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
-/// Requests of one kind.
+/// The totals of a client's requests of one kind: number, latency and bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Requests {
     /// The number of requests.
     pub count: u64,
-    /// The time until their replies, summed, in µs.
+    /// The sum of the requests' latencies, in µs.
     pub total_us: u64,
     /// Bytes of file data that the requests carried.
     pub bytes: u64,
@@ -31,41 +31,44 @@ impl Requests {
 /// A client's stats: its requests since it connected, and the current size of its buffers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientStats {
-    /// Queries sent to the leader.
+    /// Read-only requests that were sent to the metadata leader.
     pub leader_queries: Requests,
-    /// Changes sent to the leader.
+    /// Requests that change metadata and were sent to the metadata leader.
     pub leader_changes: Requests,
     /// Reads sent to data nodes. Prefetches of small files that are sent together count as one
     /// read.
     pub node_reads: Requests,
     /// Writes sent to data nodes.
     pub node_writes: Requests,
-    /// Reads that missed the node's cache. The node fetched the data from S3, or from the node that
-    /// had it before a resize.
+    /// Reads that missed the data node's cache. The node fetched the data from S3, or from the node
+    /// that held the data before the cluster was resized.
     pub s3_reads: Requests,
     /// Waits for the flush of a write-through file to S3.
     pub s3_stores: Requests,
     /// Look-ups that the cache of names and attributes answered.
     pub metadata_hits: u64,
-    /// Look-ups that missed that cache.
+    /// Look-ups that the cache of names and attributes could not answer.
     pub metadata_misses: u64,
-    /// Leases and delegations that the leader has recalled, because a call waited for them.
+    /// Number of leases and delegations that the metadata leader has recalled from this client,
+    /// because another call needed the inode.
     #[serde(default)]
     pub recalls: u64,
     /// Written bytes that no node has acknowledged yet.
     pub write_buffer_bytes: u64,
-    /// Batches with changes whose calls have returned, and which the leader has not confirmed.
+    /// Number of batches of queued changes that the metadata leader has not confirmed yet. The
+    /// system calls that made these changes have already returned.
     #[serde(default)]
     pub queued_batches: u64,
     /// Whether queued changes were lost, so that later changes and syncs fail.
     #[serde(default)]
     pub has_lost_changes: bool,
-    /// Bytes that were read ahead.
+    /// Bytes of readahead data that are in memory now.
     pub read_buffer_bytes: u64,
 }
 
 impl ClientStats {
-    /// The requests since the `earlier` sample. The buffer sizes are those of `self`.
+    /// The difference between these stats and an `earlier` sample. Buffer sizes are not subtracted:
+    /// they are those of `self`.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
         Self {
@@ -82,7 +85,8 @@ impl ClientStats {
         }
     }
 
-    /// The requests, each with its receiver and its kind.
+    /// All request counters as rows for a table: who received the requests, their kind, and the
+    /// totals.
     pub fn requests(&self) -> [(&'static str, &'static str, Requests); 6] {
         [
             ("leader", "query", self.leader_queries),
@@ -95,7 +99,7 @@ impl ClientStats {
     }
 }
 
-/// The atomic counters behind one [`Requests`].
+/// The atomic counters for one kind of request. [`Requests`] is a snapshot of them.
 #[derive(Debug, Default)]
 pub(crate) struct Counter {
     count: AtomicU64,
@@ -104,7 +108,7 @@ pub(crate) struct Counter {
 }
 
 impl Counter {
-    /// Counts a request that has ended now.
+    /// Counts a request that was sent at `sent`, has just ended, and carried `bytes` of file data.
     pub(crate) fn add(&self, sent: Instant, bytes: u64) {
         self.count.fetch_add(1, Relaxed);
         self.total_us.fetch_add(sent.elapsed().as_micros() as u64, Relaxed);

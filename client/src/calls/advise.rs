@@ -14,14 +14,14 @@ use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 use std::sync::{Arc, PoisonError, Weak};
 
-/// Requests in flight for one range. A node's core runs eight prefetches at a time, for all clients
-/// together.
+/// Maximum number of prefetch requests in flight for one byte range. A core of a data node runs
+/// eight prefetches at a time, for all clients together, so more would only wait.
 const AT_ONCE: usize = 8;
 
-/// How a file will be read.
+/// A hint about how a file will be read, as for `posix_fadvise(2)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Advice {
-    /// No advice. The client finds the pattern from the handle's reads.
+    /// No hint. The client detects from the handle's reads whether they are sequential.
     Normal,
     /// This handle reads from lower to higher offsets. Readahead starts with the first read, at any
     /// offset.
@@ -29,17 +29,19 @@ pub enum Advice {
     /// This handle reads at random offsets. The client and the nodes fetch only the requested data
     /// (the nodes in pieces of 256 KiB).
     Random,
-    /// This handle reads the range, with several calls at a time. The client doesn't read ahead.
+    /// The caller will read exactly this range, with several calls at a time of its own. So the
+    /// client does no readahead.
     Exactly,
-    /// The range will be read soon. The nodes fetch missing data from S3. The call doesn't wait,
-    /// and only the later read reports errors.
+    /// The range will be read soon, so the data nodes fetch its missing parts from S3. The call
+    /// doesn't wait for that, and only the later read reports errors.
     WillNeed,
-    /// The range was read. The client drops its readahead data; the nodes keep theirs.
+    /// The range won't be read again. The client drops its readahead data for the range; the data
+    /// nodes keep their cached copy.
     DontNeed,
 }
 
 impl FileSystem {
-    /// A reader of an open file.
+    /// Creates a [`Reader`] for an open file, which reads without the client's readahead.
     pub fn reader(&self, handle: FileHandle) -> Result<Reader> {
         Ok(Reader(Arc::clone(&self.file(handle)?.inode)))
     }
@@ -76,7 +78,8 @@ impl FileSystem {
     }
 }
 
-/// Reads an open file for a caller that reads ahead itself. It works until the file's last close.
+/// Reads an open file without readahead, for a caller that schedules its own reads in advance. The
+/// reader works until the file's last close.
 #[derive(Clone)]
 pub struct Reader(Arc<OpenInode>);
 
@@ -87,13 +90,14 @@ impl std::fmt::Debug for Reader {
 }
 
 impl Reader {
-    /// Reads a range; less only at the end of the file.
+    /// Reads a range of bytes. Returns fewer bytes only at the end of the file.
     pub async fn read(&self, range: Range<u64>) -> Result<bytes::Bytes> {
         let detector = PatternDetector::of(Pattern::CallerReadsAhead { to_end: false }).into();
         self.0.read(&detector, range.start, range.end.saturating_sub(range.start)).await
     }
 
-    /// Whether the file has this size, and this client has it open only for reading.
+    /// Whether the file still has `size` bytes, and no handle of this client has it open for
+    /// writing.
     pub fn is_unchanged(&self, size: u64) -> bool {
         let state = self.0.state();
         state.size() == size && !state.phases.keys().any(|file| FileHandle(*file).writes())
@@ -123,7 +127,8 @@ async fn prefetch_all(inode: Weak<OpenInode>, range: Range<u64>) -> Result<()> {
     parts.map(|part| prefetch(inode.clone(), part)).buffer_unordered(AT_ONCE).try_collect().await
 }
 
-/// Fetches a part, unless the file was closed.
+/// Makes the data node fetch the byte range `part` into its cache. Does nothing if the file was
+/// closed meanwhile.
 async fn prefetch(inode: Weak<OpenInode>, part: Range<u64>) -> Result<()> {
     match inode.upgrade() {
         Some(inode) => transfer::prefetch(&inode, part.start, part.end).await,

@@ -12,8 +12,9 @@ impl FileSystem {
         self.file_to_write(handle)?.inode.try_append(data)
     }
 
-    /// Writes `data` at the current end of a file. `data` must fit into the write buffer. Returns
-    /// like [`Self::write`], with the offset of the data.
+    /// Writes `data` at the current end of a file, and returns the offset at which it was written.
+    /// `data` must fit into the write buffer. Like [`Self::write`], this returns when the data is
+    /// buffered.
     pub async fn append(&self, handle: FileHandle, data: &[u8]) -> Result<u64> {
         let file = self.file_to_write(handle)?;
         loop {
@@ -27,7 +28,9 @@ impl FileSystem {
             if file.inode.state().is_truncating {
                 changed.await;
             } else {
-                // Waits for buffer space. Another write may take it before the next attempt.
+                // Waits until the write buffer has space, but doesn't keep the reservation:
+                // `try_append` makes its own. If another write takes the space first, the loop runs
+                // again.
                 file.inode.reserve_buffer(data.len()).await?;
                 file.inode.release_buffer(data.len());
             }

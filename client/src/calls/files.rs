@@ -25,7 +25,8 @@ impl FileSystem {
         self.shared.files().get(&handle.0).cloned().ok_or(ClientError::BadHandle)
     }
 
-    /// Creates a file and opens it for writing; opens an existing one unless `exclusive`.
+    /// Creates a file, and opens it as `flags` say. If the name exists, opens that file instead,
+    /// unless `flags.exclusive` is set.
     pub async fn create(
         &self,
         parent: InodeId,
@@ -45,8 +46,8 @@ impl FileSystem {
                 self.save_file(Box::pin(self.create_named(parent, name, mode, owner, flags)).await?)
             }
         };
-        // A new write-through file is flushed here if it is opened for reading, because the close
-        // of such a handle doesn't flush.
+        // A write-through file must be in S3 when its calls return. The close of a read-only handle
+        // doesn't flush, so a file that is created with such a handle is flushed here.
         if !flags.write
             && let Err(e) = self.file(file.handle)?.inode.flush_if_write_through().await
         {
@@ -54,8 +55,9 @@ impl FileSystem {
             return Err(e);
         }
         if flags.truncate && !file.created && file.attr.size > 0 {
-            // The inode was not known before, and this client's earlier writes to it must be sent
-            // before the truncate.
+            // O_TRUNC is a separate step, because the file's inode was unknown until the reply.
+            // This client's buffered writes to that inode must be sent before the truncate, which
+            // `setattr` does.
             let set = SetAttr { size: Some(0), ..SetAttr::default() };
             match self.setattr(file.attr.inode, set).await {
                 Ok(attr) => file.attr = attr,
@@ -91,7 +93,8 @@ impl FileSystem {
         self.opened(reply, epoch, flags)
     }
 
-    /// Writes the record of an opened file to the journal.
+    /// Records an open file in the mount's journal, so that the next server process can restore it
+    /// after a crash. Returns `opened` unchanged.
     pub(crate) fn save_file(&self, opened: OpenedFile) -> OpenedFile {
         if let Some(journal) = &self.shared.cluster.journal
             && let Ok(file) = self.file(opened.handle)
@@ -110,7 +113,8 @@ impl FileSystem {
         opened
     }
 
-    /// The file that an earlier process has opened for the current system call.
+    /// The file that the mount's previous server process had already opened for the current system
+    /// call, if the kernel is repeating that call after a crash.
     pub(crate) fn replayed_open(&self) -> Option<OpenedFile> {
         let (id, created) = SystemCall::current()?.prior_effects(|earlier| earlier.file.take())?;
         let attr = self.file(FileHandle(id)).ok()?.inode.state().effective();
@@ -133,8 +137,8 @@ impl FileSystem {
             Some(file) => Ok(file),
             None => {
                 let file = self.open_now(inode, flags, append).await?;
-                // A file that the mount opens for itself gets no record, because the kernel would
-                // never close it at the next server.
+                // Only opens for a system call are journaled. The kernel doesn't know a file that
+                // the mount opens for itself, so after a restart that file would never be closed.
                 Ok(if SystemCall::current().is_some() { self.save_file(file) } else { file })
             }
         }
@@ -143,7 +147,8 @@ impl FileSystem {
     async fn open_now(&self, inode: InodeId, flags: OpenFlags, append: bool) -> Result<OpenedFile> {
         let reads = !flags.write && !flags.truncate;
         let OpenFlags { write, truncate, exclusive: _ } = flags;
-        // An earlier close may still be returning the claim to the end.
+        // An append needs the exclusive claim to the file's end. The lock waits for an earlier
+        // close that may still be returning that claim.
         let ending = append.then(|| self.shared.end_claim_lock(inode));
         let ending = match &ending {
             Some(ending) => Some(lock_until(ending, self.shared.cluster.deadline()).await?),
@@ -172,7 +177,8 @@ impl FileSystem {
             }
             return Ok(file);
         };
-        // O_TRUNC of a file that this client writes: its earlier writes are sent first.
+        // This is an O_TRUNC of a file that this client has open already. Buffered writes are sent
+        // first, so that none of them lands after the truncate.
         known.block_writes().await;
         known.drain().await;
         let result = self.shared.cluster.mutate(op, None).await;
@@ -186,7 +192,8 @@ impl FileSystem {
         result
     }
 
-    /// Registers an open file for the reply to an open or a create in the session of `epoch`.
+    /// Registers an open file from the leader's reply to an open or a create. `epoch` identifies
+    /// the session in which the request was made.
     pub(crate) fn opened(
         &self,
         reply: OpReply,
@@ -196,7 +203,7 @@ impl FileSystem {
         self.opened_as(self.shared.new_file(flags.write), reply, epoch)
     }
 
-    /// Like [`Self::opened`], under a given handle.
+    /// Like [`Self::opened`], but the open file gets the handle `file` instead of a new handle.
     pub(crate) fn opened_as(
         &self,
         file: FileHandle,
@@ -207,16 +214,19 @@ impl FileSystem {
             return Err(ClientError::Metadata("no handle in the reply".into()));
         };
         let inode = self.attach(&opened.attr, opened.lineage);
-        // If the handle can't be installed (a malformed grant), it ends with the session.
+        // If the reply's grant is malformed, the open fails. The leader's handle is not released
+        // then: it ends with the session.
         inode.install(&opened, epoch).inspect_err(|_| self.detach(&inode))?;
-        // Only a writer's close commits, so only a writer may defer attribute changes.
+        // Marks the file as new, which defers its attribute changes to the first commit. That is
+        // allowed only for a writer, because only a writer's close commits.
         inode.state().is_new |= opened.created && file.writes();
         let remote = SessionHandle { handle: opened.handle, epoch, write: file.writes() };
         let (handle, attr) = self.register_file(file, inode, Phase::Handle(remote));
         Ok(OpenedFile { handle, attr, created: opened.created })
     }
 
-    /// Adds an open file to the tables. Returns its handle and its attributes.
+    /// Adds an open file to the client's table of open files, and to its inode. Returns the file's
+    /// handle and attributes.
     pub(crate) fn register_file(
         &self,
         file: FileHandle,
@@ -241,7 +251,8 @@ impl FileSystem {
         (FileHandle(id), attr)
     }
 
-    /// The open inode of this lineage, with one more open counted. Creates it if there is none.
+    /// Returns the shared state of an open inode, and counts one more open in it. Creates new state
+    /// if the inode isn't open yet, or if its S3 object was replaced (another `lineage`).
     pub(crate) fn attach(&self, attr: &Attr, lineage: Lineage) -> Arc<OpenInode> {
         let mut inodes = self.shared.inodes();
         let same = |i: &&Arc<OpenInode>, lineage: Lineage| {
@@ -271,7 +282,8 @@ impl FileSystem {
         inode
     }
 
-    /// Undoes an [`Self::attach`]. After the last open, the inode leaves the table.
+    /// Undoes one [`Self::attach`]. When no open is left, removes the inode from the table of open
+    /// inodes.
     pub(crate) fn detach(&self, inode: &Arc<OpenInode>) {
         let mut inodes = self.shared.inodes();
         let mut state = inode.state();
@@ -289,7 +301,8 @@ impl FileSystem {
         unless_aborted(file.inode.read(&file.detector, offset, len)).await
     }
 
-    /// The open file, if it is open for writing and has no unreported failed write.
+    /// Returns the open file for a write. Fails if the handle is read-only, or if an earlier write
+    /// has failed and no fsync has reported that yet.
     pub(crate) fn file_to_write(&self, handle: FileHandle) -> Result<Arc<OpenFile>> {
         let file = self.file(handle)?;
         if !file.write {
@@ -333,9 +346,9 @@ impl FileSystem {
         self.setattr(attr.inode, SetAttr { mode: Some(mode), ..SetAttr::default() }).await
     }
 
-    /// Closes a descriptor: waits until everything written is acknowledged and committed, or is in
-    /// the queue. The next open on any client sees it. The handle can still be used (dup'd
-    /// descriptors, mmap).
+    /// Handles the close of a descriptor: waits until all written data is acknowledged and
+    /// committed, or is queued as inline data. The next open on any client sees the data. The
+    /// handle can still be used afterwards (dup'd descriptors, mmap).
     pub async fn flush(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         if !file.write || file.inode.queue_inline_data(false).await.unwrap_or(false) {
@@ -353,17 +366,20 @@ impl FileSystem {
         file.inode.sync_inline_data().await?;
         let mut committed = Self::sync_file(&file).await;
         if committed.is_ok() && file.inode.state().inline_batch.is_some() {
-            // The close of another descriptor may have queued the inline data meanwhile.
+            // The close of another descriptor may have queued the file's inline data meanwhile.
+            // That batch must be durable, too, before the fsync returns.
             committed = file.inode.sync_inline_data().await;
         }
-        // An interrupted fsync must not take the failure, because its caller would never see it.
+        // A write error is reported only once per handle. An interrupted fsync must not consume the
+        // error, because its caller would never see it.
         if file.peek_failure().is_err() {
             begin_effect()?;
             file.take_failure()?;
         }
         committed?;
-        // `sync FILE` opens the file for reading. The reply to such an open doesn't say whether the
-        // file is write-through.
+        // `sync FILE` opens the file for reading, and the reply to such an open doesn't say whether
+        // the file is write-through. So the client asks now, or the fsync would return before S3
+        // has the file.
         let must_ask = !file.write && !file.inode.state().is_write_through;
         if must_ask && self.is_write_through(file.inode.id).await? {
             file.inode.state().is_write_through = true;
@@ -384,8 +400,9 @@ impl FileSystem {
     #[boxed]
     async fn sync_file(file: &OpenFile) -> Result<()> {
         file.inode.drain().await;
-        // Even committed data of a job may be lost with its node (R91). So if there is nothing to
-        // commit, a query checks that the file still exists.
+        // A file in a job may be lost with its data node even after a commit (R91). A commit would
+        // report that loss. If there is nothing to commit, a query checks instead that the file
+        // still exists.
         let must_ask = {
             let state = file.inode.state();
             state.known().in_job && !state.uncommitted()
@@ -394,8 +411,8 @@ impl FileSystem {
         if must_ask {
             file.inode.shared.cluster.query(Query::GetAttr(file.inode.id)).await?;
         }
-        // After a failed write the file is not flushed early, because it would replace a good
-        // object.
+        // After a failed write, the write-through flush to S3 is skipped: the incomplete file would
+        // replace a good object.
         file.peek_failure()?;
         file.inode.flush_if_write_through().await
     }
@@ -406,8 +423,8 @@ impl FileSystem {
         let file = self.shared.files().remove(&handle.0).ok_or(ClientError::BadHandle)?;
         let inode = &file.inode;
         if !inode.queue_inline_data(true).await.unwrap_or(false) && inode.state().can_inline() {
-            // Getting a handle tells the metadata plane that no inline data follows, so that it
-            // flushes the file.
+            // The file's bytes could not be queued as inline data. Opening a handle tells the
+            // metadata plane that no inline data will follow, so that it flushes the file to S3.
             let _ = inode.take_handles(self.shared.cluster.deadline()).await;
         }
         inode.drain().await;
@@ -423,7 +440,8 @@ impl FileSystem {
         let stored = if must_flush { Self::sync_file(&file).await } else { Ok(()) };
         let mut committed = Ok(());
         if self.shared.locks.has_file(inode.id, file.id) {
-            // The next owner of the lock must see what was written under it.
+            // Commits before the file's locks are released, because the next owner of a lock must
+            // see what was written under that lock.
             committed = inode.commit().await;
             self.release_locks(&file).await;
         }
@@ -445,7 +463,8 @@ impl FileSystem {
         result.and(stored)
     }
 
-    /// Sends the commit that is still due, and releases the file's handle at the metadata plane.
+    /// Commits the file's remaining changes, and then releases the file's handle at the metadata
+    /// plane.
     async fn release_handle(&self, file: &OpenFile) -> Result<()> {
         let (inode, deadline) = (&file.inode, self.shared.cluster.deadline());
         if matches!(inode.state().phases.get(&file.id), Some(Phase::Leased(_))) {
@@ -455,8 +474,8 @@ impl FileSystem {
         let _guard = lock_until(&inode.committing, deadline).await?;
         let phase = loop {
             inode.commit_locked(deadline).await?;
-            // Commits until no deferred attribute change is left. After the last close no commit
-            // would include it.
+            // The loop commits until no deferred attribute change is left, because no commit
+            // follows after the last close.
             let mut state = inode.state();
             if state.stale || state.set == SetAttr::default() {
                 break state.phases.remove(&file.id);
@@ -477,8 +496,9 @@ impl FileSystem {
         if !file.write {
             return Err(ClientError::BadHandle);
         }
-        // The cached size may be old, so the metadata plane decides. It must know this client's
-        // earlier writes first.
+        // The cached size may be out of date, so the metadata plane decides whether the file must
+        // grow. This client's earlier writes are committed first, so that the metadata plane knows
+        // the true size.
         file.inode.drain().await;
         if file.inode.state().uncommitted() {
             file.inode.commit().await?;
@@ -492,7 +512,8 @@ impl FileSystem {
     }
 }
 
-/// The error for an open of something that is not a file.
+/// The error for an attempt to open an inode of this kind. `None` for a regular file, which can be
+/// opened.
 pub(crate) fn not_a_file(kind: FileKind) -> Option<FsError> {
     match kind {
         FileKind::File => None,

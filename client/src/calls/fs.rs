@@ -32,8 +32,8 @@ impl std::fmt::Debug for FileSystem {
 }
 
 impl FileSystem {
-    /// A file system over a cluster's session. Must be called in a tokio runtime, which then does
-    /// the background work.
+    /// Creates a file system that uses the session of `cluster`. Must be called in a tokio runtime,
+    /// which then does the background work.
     pub fn new(cluster: &Cluster) -> Self {
         Self { shared: Shared::new(&cluster.shared) }
     }
@@ -84,7 +84,8 @@ impl FileSystem {
         self.shared.attr_query(query).await
     }
 
-    /// Attributes, including this client's own unflushed writes.
+    /// Returns the attributes of an inode, including the effect of this client's uncommitted
+    /// writes.
     pub async fn getattr(&self, inode: InodeId) -> Result<Attr> {
         if let Some(open) = self.shared.inode(inode) {
             let own = {
@@ -94,7 +95,8 @@ impl FileSystem {
                     && !state.attr_is_old
                     && seen.elapsed() < ATTR_AGE_MAX
                     && self.shared.no_name_removed_since(seen);
-                // While this client writes the file, its own attributes are the right ones.
+                // While this client writes the file, its local attributes are newer than the
+                // leader's, so no request is needed.
                 is_own_current.then(|| state.effective())
             };
             if let Some(own) = own {
@@ -104,9 +106,9 @@ impl FileSystem {
         self.shared.getattr(inode).await
     }
 
-    /// How long these attributes are certain to stay valid. `None` if they are not leased, or if
-    /// the file is open here and other clients may change it. If they become invalid earlier,
-    /// [`Self::on_forget`] reports it.
+    /// How long a cache such as the kernel's may keep `attr`. `None` if the client has no lease on
+    /// the attributes, or if the file is open here and other clients may change it. If the
+    /// attributes become invalid earlier, the callback of [`Self::on_forget`] is called.
     pub fn lease_on(&self, attr: &Attr) -> Option<Duration> {
         let (cluster, inode) = (&self.shared.cluster, attr.inode);
         if cluster.synthetic_path(inode).is_some() {
@@ -120,8 +122,8 @@ impl FileSystem {
         }
     }
 
-    /// How long a name in a directory is certain to stay valid. `None` if the name is not leased,
-    /// or doesn't belong to `inode`.
+    /// How long a cache such as the kernel's may keep the entry `name` of `dir`. `None` if the
+    /// client has no lease on the entry, or if the entry doesn't point to `inode`.
     pub fn lease_on_name(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Option<Duration> {
         match self.shared.cluster.synthetic_path(dir) {
             Some(path) => (path != JOBS_PATH).then_some(crate::connection::synthetic_dirs::AGE_MAX),
@@ -133,10 +135,11 @@ impl FileSystem {
         }
     }
 
-    /// Adds a callback for inodes whose lease ends ([`Self::lease_on`]). It is called before any
-    /// client learns of the change. When it returns, the inodes' attributes must no longer be in
-    /// use. Its result is the time until which names in these inodes may still be used. The
-    /// callback must not call this file system.
+    /// Registers a callback that invalidates another cache, such as the kernel's, when the lease on
+    /// inodes ends ([`Self::lease_on`]). The callback runs before any client learns of the change,
+    /// and must drop the inodes' attributes before it returns. It returns the time until which its
+    /// cache may still use directory entries of these inodes. The callback must not call this file
+    /// system.
     pub fn on_forget(&self, forget: crate::known::leased::Forget) {
         self.shared.cluster.leased.on_forget(forget);
     }
@@ -147,7 +150,8 @@ impl FileSystem {
         self.shared.add_byte_cache(drop_bytes);
     }
 
-    /// Whether `attr` belongs to a newer object than the one that `handle` has open.
+    /// Whether the S3 object that `handle` has open was replaced, judging by the file's newer
+    /// attributes `attr`.
     pub fn is_replaced(&self, handle: FileHandle, attr: &Attr) -> bool {
         self.file(handle).is_ok_and(|file| file.inode.state().is_replaced_by(attr))
     }
@@ -157,7 +161,8 @@ impl FileSystem {
         self.shared.files().values().any(|file| file.write && file.inode.id == inode)
     }
 
-    /// The lineage of the newest object of a file that is open.
+    /// The lineage of an open file, which changes whenever another tool replaces the file's S3
+    /// object. `None` if this client doesn't have the file open.
     pub fn open_lineage(&self, inode: InodeId) -> Option<Lineage> {
         self.shared.inode(inode).map(|open| open.state().lineage)
     }
@@ -167,7 +172,7 @@ impl FileSystem {
         self.shared.attr_query(Query::Parent(inode)).await
     }
 
-    /// chmod, chown, utimes, truncate. Returns the new attributes.
+    /// Changes attributes (chmod, chown, utimes, truncate). Returns the new attributes.
     pub async fn setattr(&self, inode: InodeId, set: SetAttr) -> Result<Attr> {
         let open = self.shared.inode(inode).filter(|i| !i.state().stale);
         if let Some(open) = &open {
@@ -202,8 +207,9 @@ impl FileSystem {
         self.page(inode, Query::ReadDir { inode, after: after.to_vec(), limit }).await
     }
 
-    /// Like [`Self::readdir`], but without a request to S3 for each object of another program.
-    /// [`DirEntry::known`] says which attributes are certain.
+    /// Like [`Self::readdir`], but cheaper: the leader doesn't ask S3 for the attributes of each
+    /// object that another program has written. [`DirEntry::known`] says which attributes of an
+    /// entry are certain.
     pub async fn read_names(
         &self,
         inode: InodeId,
@@ -288,7 +294,8 @@ impl FileSystem {
     /// directories, EMLINK past [`LINKS_MAX`](ebb_metaplane_protocol::attr::LINKS_MAX) names. In
     /// the bucket each name is a separate object.
     pub async fn link(&self, inode: InodeId, parent: InodeId, name: &[u8]) -> Result<Attr> {
-        // Commits a new file first, so that other clients find it complete under the new name.
+        // A tmpfile that gets its first name is committed first, so that other clients find it
+        // complete under that name.
         let is_new = |open: &Arc<OpenInode>| open.state().known().nlink == 0;
         if let Some(open) = self.shared.inode(inode).filter(is_new) {
             open.commit().await?;
@@ -339,7 +346,7 @@ impl FileSystem {
         renamed
     }
 
-    /// Used space, and numbers of files.
+    /// Returns the file system's used space and its number of inodes, as for statfs(2).
     pub async fn statfs(&self) -> Result<StatFs> {
         match self.shared.cluster.query(Query::StatFs).await? {
             QueryReply::StatFs(s) => Ok(s),
@@ -347,7 +354,8 @@ impl FileSystem {
         }
     }
 
-    /// Bytes buffered for writing, and bytes read ahead. Tests check their limits.
+    /// Returns the bytes in the write buffer, and the bytes of readahead data. Tests use this to
+    /// check the memory limits.
     pub fn held_bytes(&self) -> (usize, usize) {
         (self.shared.write_budget.used(), self.shared.read_budget.used())
     }

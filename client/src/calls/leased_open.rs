@@ -17,17 +17,19 @@ use ebb_metaplane_protocol::{FsError, Query, QueryReply};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// After so many opens without a read, small files are not prefetched any more. The kernel probably
-/// has their pages.
+/// After this many opens in a row without a read, the bytes of small files are no longer
+/// prefetched. The kernel probably serves the reads from its page cache.
 const UNREAD_MAX: u32 = 4;
 
 impl FileSystem {
-    /// Opens a file under a lease. `None`: the file needs a handle.
+    /// Opens a file for reading under an open lease, which needs no entry in the metadata log.
+    /// `None`: that isn't possible, and the caller must open the file with a handle.
     pub(crate) async fn open_under_lease(&self, inode: InodeId) -> Result<Option<OpenedFile>> {
         let cluster = &self.shared.cluster;
         let (session, epoch) = cluster.session.current();
-        // From now on the leader answers for this file, not the delegation: the grant must have the
-        // file's inline data, and the open may find another object.
+        // If the file is in a delegated directory, drops what the delegation knows of the file, so
+        // that the leader is asked from now on. Only the leader's grant has the file's inline data,
+        // and the open may find that the S3 object was replaced.
         cluster.queue().core.forget(inode);
         let unread = self.shared.unread_opens.fetch_add(1, Relaxed);
         let (ticket, ahead) = match cluster.leased.open(inode, cluster.config.compare_age_max) {
@@ -83,8 +85,8 @@ impl FileSystem {
         Some(bytes)
     }
 
-    /// Registers an open file for an open lease. `None`: the lease was recalled, or there is a new
-    /// leader.
+    /// Registers an open file that uses an open lease instead of a handle. `None`: the lease was
+    /// recalled meanwhile, or there is a new leader.
     fn register_leased(
         &self,
         LeasedOpen { file, lease, ticket }: LeasedOpen,
@@ -122,13 +124,14 @@ impl FileSystem {
             Arc::clone(&inode),
             Phase::Leased(open_lease),
         );
-        // The lease is checked only after the file is registered, so that a later recall finds the
-        // file.
+        // The open lease is checked only after the file is registered. So a recall either is seen
+        // by this check, or finds the open file.
         if cluster.session.current().1 == epoch && cluster.leased.may_use(&open_lease, id) {
             return Some(OpenedFile { handle, attr, created: false });
         }
         let file = self.shared.files().remove(&handle.0);
-        // The file may have a handle by now.
+        // Ending the phase releases the open lease, or the handle that a recall may have given the
+        // file meanwhile.
         if let Some(file) = file {
             self.shared.end_phase(&file);
         }

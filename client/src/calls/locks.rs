@@ -18,10 +18,11 @@ use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Pause between the requests of a caller that can't wait at the leader.
+/// Pause before a lock request is repeated, if the request can't wait at the leader or the cluster
+/// is unreachable.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// The request that unlocks a whole file.
+/// Builds the lock request that releases all of `owner`'s locks on a file.
 fn nothing(owner: u64) -> Lock {
     Lock { owner, start: 0, end: u64::MAX, mode: LockMode::Unlock, pid: 0 }
 }
@@ -41,15 +42,17 @@ impl FileSystem {
         }
         let mut committed = Ok(());
         if has_some {
-            // The next owner of a lock must see what was written under this one.
+            // Commits first, because the next owner of the lock must see what was written while
+            // this owner held it.
             inode.drain().await;
             committed = inode.commit().await;
         }
         if lock.mode != LockMode::Unlock {
             committed.clone()?;
         }
-        // An earlier process may have got the lock for this call, and then an interrupt must not
-        // fail the call. So the first attempt runs as a call that no interrupt reaches.
+        // The kernel repeats this call after the mount's previous server died, and that server may
+        // already have got the lock. An interrupt must not fail a call whose lock is held, so the
+        // first attempt runs as a separate call that can't be interrupted.
         let mut is_held = false;
         if let Some(call) = SystemCall::current().filter(|call| call.is_repeated) {
             let once = Box::pin(self.try_lock(&file, lock, false));
@@ -77,7 +80,8 @@ impl FileSystem {
         let locker = Locker { owner: lock.owner, file: file.id };
         let permit = if wait { locks.waits.try_acquire().ok() } else { None };
         let deadline = self.shared.cluster.deadline();
-        // A session's locks on a file end with its last handle in the log.
+        // The metadata plane ends a session's locks on a file when the session's last handle of the
+        // file is released. So each open of the file first gets a real handle.
         inode.take_handles(deadline).await?;
         let remote = inode.live_handle(false, deadline).await?;
         let op = Op::Lock { inode: inode.id, file: file.id, lock, wait: permit.is_some() };
@@ -89,17 +93,20 @@ impl FileSystem {
                 Ok(_) if (lock.start, lock.end) == (0, u64::MAX) => {
                     locks.forget(inode, |other, noted| other.owner == lock.owner && noted < sent);
                 }
-                // The locks ended with the session.
+                // `SessionExpired` counts as success, because the locks have ended with the
+                // session.
                 Ok(_) | Err(ClientError::Fs(FsError::SessionExpired)) => {}
                 Err(e) => return Err(e),
             }
             return Ok(());
         }
-        // From here on the lock may exist, whatever the reply is.
+        // The lock is recorded before the request is sent: if the reply is lost, the lock may
+        // exist, and the close must release it.
         let note = self.note_lock(file, locker);
         let answer = send().await;
         match &answer {
-            // The lock was refused for certain.
+            // These errors prove that the lock was not granted, so a record that was made only for
+            // this request is removed.
             Err(ClientError::Fs(
                 FsError::Locked | FsError::NoLocks | FsError::Deadlock | FsError::Invalid(_),
             )) => {
@@ -108,17 +115,19 @@ impl FileSystem {
                 }
             }
             Err(ClientError::Fs(FsError::SessionExpired)) => {
-                // All locks are lost. If there were any, the next attempt reports it.
+                // The session has expired, and all its locks are lost. The caller tries again; that
+                // attempt fails with ESTALE if the file had locks.
                 return Err(FsError::Again { retry_after_ms: 0, why: LOCKED.to_owned() }.into());
             }
-            // Another thread of the owner may have unlocked everything while this one waited.
+            // Records the lock again, because another thread of the same owner may have unlocked
+            // everything, and removed the record, while this request waited.
             _ => _ = self.note_lock(file, locker),
         }
         if answer.is_ok() {
             inode.state().lock_epoch = Some(remote.epoch);
         }
-        // A killed program doesn't wait for this request, so the release of its file may have come
-        // first.
+        // A killed program doesn't wait for this request, so its file may have been closed already.
+        // Then no later close would release the new lock, so it is released here.
         if self.file(FileHandle(file.id)).is_err() {
             self.release_locks(file).await;
             return Err(ClientError::BadHandle);
@@ -126,14 +135,14 @@ impl FileSystem {
         answer.map(drop)
     }
 
-    /// Records that a lock may exist, also in the journal.
+    /// Records, in memory and in the journal, that `locker` may hold a lock on the file.
     fn note_lock(&self, file: &OpenFile, locker: Locker) -> Note {
         let record = Record::Locker { file: locker.file, owner: locker.owner };
         let entry = || Some(self.shared.cluster.journal.as_ref()?.add(&record));
         self.shared.locks.note(file.inode.id, locker, entry)
     }
 
-    /// A lock of another owner that conflicts with this one.
+    /// Returns a lock of another owner that conflicts with `lock`, if there is one (F_GETLK).
     pub async fn locked(&self, handle: FileHandle, lock: Lock) -> Result<Option<Locked>> {
         let file = self.file(handle)?;
         match self.shared.cluster.query(Query::Locked(file.inode.id, lock)).await? {
@@ -147,10 +156,10 @@ impl FileSystem {
         self.lock(handle, nothing(owner), false).await.map(drop)
     }
 
-    /// Reports the close of a descriptor that may be the last one of an open file (R74). The last
-    /// close ends the locks that belong to the open file (flock, F_OFD_SETLK), but the kernel
-    /// reports it late. So until [`Self::release`], another client's attempt to lock the file waits
-    /// for a moment instead of failing.
+    /// Tells the leader that a descriptor of a file with locks was closed, and may have been the
+    /// last one (R74). The last close ends the locks that belong to the open file (flock,
+    /// F_OFD_SETLK), but the kernel reports that close late. So until [`Self::release`], another
+    /// client's attempt to lock the file waits for a moment instead of failing.
     pub async fn closing(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         let inode = file.inode.id;
@@ -160,7 +169,8 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Unlocks the ranges that were locked through an open file, at its release (R74).
+    /// Releases all locks that were taken through an open file. Called at the file's last close
+    /// (R74).
     pub(crate) async fn release_locks(&self, file: &OpenFile) {
         let inode = file.inode.id;
         let op = Op::ReleaseLocks { inode, file: file.id };

@@ -13,15 +13,16 @@ use ebb_metaplane_protocol::object::{Deleted, NewObject};
 use std::sync::Arc;
 
 impl FileSystem {
-    /// Counts the writes to a file of [`Self::begin_file`] against a user's share of the write
-    /// buffer. Call it before the first write.
+    /// Makes the writes to a file from [`Self::begin_file`] count against `share`, the part of the
+    /// write buffer that one user may fill. Call this before the first write.
     pub fn write_within(&self, handle: FileHandle, share: &Arc<WriteShare>) -> Result<()> {
         self.file(handle)?.inode.share.get_or_init(|| Arc::clone(share));
         Ok(())
     }
 
-    /// Like [`Self::name_file`], with an etag and headers. The name is durable when this returns.
-    /// After `Exists` and `NotFound` the file can still get a name.
+    /// Gives a file from [`Self::begin_file`] its name, like [`Self::name_file`], and stores the
+    /// etag and HTTP headers of an S3 PUT with it. The name is durable when this returns. After the
+    /// errors `Exists` and `NotFound`, the caller may try again with the same handle.
     pub async fn name_object(
         &self,
         handle: FileHandle,
@@ -33,8 +34,8 @@ impl FileSystem {
         self.name_as(handle, parent, name, new, Some(object)).await
     }
 
-    /// Like [`Self::mkdir`], for a directory that the keys below it only imply: it gets no marker
-    /// object in the bucket.
+    /// Creates an implied directory: one that exists only because S3 keys have it as a prefix.
+    /// Unlike [`Self::mkdir`], this puts no marker object into the bucket.
     pub async fn imply(
         &self,
         parent: InodeId,
@@ -46,7 +47,7 @@ impl FileSystem {
         self.shared.attr_op(op).await
     }
 
-    /// Removes a name, or the marker of a directory.
+    /// Handles an S3 DELETE: removes a file's name, or a directory's marker object, as `what` says.
     pub async fn delete(&self, parent: InodeId, name: &[u8], what: Deleted) -> Result<()> {
         let removed = self.shared.op(Op::Delete { parent, name: name.to_vec(), what }).await;
         self.shared.note_name_removed();

@@ -38,8 +38,8 @@ impl FileSystem {
         if data.len() > InlineData::BYTES_MAX {
             return Err(FsError::TooLarge.into());
         }
-        // Only a put of a new name can be queued. A put that replaces a version needs an existing
-        // file.
+        // Only a put of a new name can be queued. A conditional put on a version needs an existing
+        // file, so it always goes to the leader.
         if !wait && !matches!(replace, Replace::Version(..)) {
             let new = New { kind: FileKind::File, mode, uid, gid, inline_data: Some(&data) };
             let queued = self.queue_in(dir.inode, |core, now| core.make(dir.inode, name, new, now));
@@ -67,7 +67,8 @@ impl FileSystem {
             self.name_file(handle, dir.inode, name, NewFile { mode, ..new_file }).await
         };
         let named = Box::pin(named).await;
-        // The file is committed, or the caller gets the error.
+        // An error of the release can be ignored: either `name_file` has committed the file, or the
+        // caller gets the error in `named`.
         let _ = self.release(handle).await;
         named
     }

@@ -1,6 +1,6 @@
-//! Changes in delegated directories, which join the queue instead of being sent
-//! (docs/change/PROTOCOL.md, R143). Each function returns `None` or `false` if its change needs a
-//! request.
+//! Changes in delegated directories. The client decides such a change locally, and queues it for a
+//! later batch instead of sending a request (docs/change/PROTOCOL.md, R143). Each function returns
+//! `None` or `false` if its change needs a request after all.
 
 use crate::Result;
 use crate::calls::fs::FileSystem;
@@ -13,8 +13,8 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
 
 impl FileSystem {
-    /// Lets `decide` queue a change of a name in `dir`. May request the directory's delegation
-    /// first.
+    /// Runs `decide`, which tries to queue a change of a name in the directory `dir`. May ask the
+    /// leader for the directory's delegation first. `None`: the change needs a request.
     pub(crate) async fn queue_in(
         &self,
         dir: InodeId,
@@ -33,7 +33,8 @@ impl FileSystem {
         self.shared.cluster.config.queues_changes
     }
 
-    /// Makes a directory or a symbolic link.
+    /// Creates a directory or a symbolic link in a delegated directory, without a request. `None`:
+    /// the caller must send a request.
     pub(crate) async fn queue_new(
         &self,
         parent: InodeId,
@@ -47,7 +48,8 @@ impl FileSystem {
         }
     }
 
-    /// Makes a file, and opens it for writing.
+    /// Creates a file in a delegated directory without a request, and opens it for writing. `None`:
+    /// the caller must send a request.
     pub(crate) async fn queue_create(
         &self,
         parent: InodeId,
@@ -67,7 +69,8 @@ impl FileSystem {
             (New { kind: FileKind::File, mode, uid, gid, inline_data: None }, None);
         let made = self.queue_in(parent, |core, now| {
             let decided = core.make(parent, name, new, now);
-            // Under the queue's lock, so that a return of the directory finds the open file.
+            // The open file is registered under the queue's lock. Otherwise the directory's
+            // delegation could be returned before the file is known to need a handle.
             if let Decided::Made(attr) = &decided {
                 let inode = self.attach(attr, attr.lineage);
                 {
@@ -85,7 +88,8 @@ impl FileSystem {
         Ok(file.map(|file| self.save_file(file)))
     }
 
-    /// Removes an empty directory, or with `!is_dir` any other inode.
+    /// Removes an entry of a delegated directory without a request: an empty directory if `is_dir`,
+    /// otherwise any other inode. `false`: the caller must send a request.
     pub(crate) async fn queue_removal(
         &self,
         parent: InodeId,
@@ -98,14 +102,16 @@ impl FileSystem {
             || self.queues_changes() && self.queue_in(parent, remove).await?.is_some())
     }
 
-    /// Changes the mode, the owner or the times.
+    /// Changes the mode, owner or times of an inode in a delegated directory, without a request.
+    /// `None`: the caller must send a request.
     pub(crate) async fn queue_set(&self, inode: InodeId, set: &SetAttr) -> Result<Option<Attr>> {
         if !self.queues_changes() {
             return Ok(None);
         }
         let decide = |core: &mut Core, now: Now| {
             // A new file may still count as open here, because the kernel reports its last close
-            // only after that close has returned.
+            // only after close(2) has returned. Such a file can still take a queued change, as long
+            // as it has no handle and nothing to commit.
             let open = self.shared.inode(inode);
             let state = open.as_ref().map(|open| open.state());
             let is_busy = state.as_ref().is_some_and(|s| !s.is_only_local() || s.can_defer_attrs());
@@ -121,20 +127,21 @@ impl FileSystem {
         self.shared.cluster.decide(inode, decide).await
     }
 
-    /// Makes all changes durable whose calls have returned, except for writes to open files.
+    /// Makes all queued changes of names and attributes durable. Doesn't wait for writes to open
+    /// files.
     pub async fn sync_names(&self) -> Result<()> {
         self.shared.cluster.sync_queue(self.shared.cluster.deadline()).await
     }
 
-    /// Like [`Self::sync_names`], for the fsync of a directory. Also reports changes in `dir` that
-    /// were lost earlier.
+    /// Handles the fsync of a directory: like [`Self::sync_names`], but also fails if queued
+    /// changes in `dir` were lost earlier.
     pub async fn sync_dir(&self, dir: InodeId) -> Result<()> {
         self.shared.cluster.queue().report_loss_in(dir);
         self.sync_names().await
     }
 
-    /// From now on each change is sent as a request. Call this before the last sync if other calls
-    /// may still run.
+    /// Stops queueing changes in delegated directories: from now on each change is sent as a
+    /// request. Call this before the final sync if other calls may still run.
     pub fn stop_queueing(&self) {
         self.shared.cluster.queue().is_stopping = true;
     }

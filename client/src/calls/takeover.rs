@@ -36,40 +36,46 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Requests of a takeover that are in flight at once.
+/// Maximum number of requests in flight while a new server process takes over a dead server's
+/// session.
 const AT_ONCE: usize = 64;
-/// Pause before a takeover asks again.
+/// Pause before a failed attempt to take over the session is repeated.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// The input of [`FileSystem::take_over`].
+/// What a mount's new server process knows of its dead predecessor: the input of
+/// [`FileSystem::take_over`].
 #[derive(Debug)]
 pub struct Takeover {
-    /// The journal. If it is empty, the client opens a new session.
+    /// The journal, with the records that the previous server process has left. If there are none,
+    /// the client opens a new session.
     pub inherited: Inherited,
-    /// The system calls that the earlier process has not answered. They must not run yet.
+    /// The system calls that the previous server process had not answered, and that the kernel has
+    /// sent again. They must not run before the takeover is done.
     pub repeated: Vec<Arc<SystemCall>>,
-    /// Until this time the kernel may use attributes and names that the earlier process gave it.
+    /// Until this time the kernel may still use attributes and names that it got from the previous
+    /// server process.
     pub cached_until: Instant,
 }
 
-/// The records of one open inode.
+/// The journal records that belong to one open inode: its open files, its state and its buffered
+/// segments.
 #[derive(Default)]
 struct Records {
     files: Vec<(SavedFile, Entry)>,
     inode: Option<(SavedInode, Entry)>,
     copies: Vec<JournalCopy>,
-    /// The number of changes in a commit that was made, but that the inode's record still shows as
-    /// pending.
+    /// Set if the leader has applied a commit that the inode's journal record still shows as
+    /// pending: the number of changes in that commit.
     committed: Option<u64>,
 }
 
-/// The journal's records, by kind.
+/// All records that the previous server process has left in the journal, sorted by kind.
 #[derive(Default)]
 struct RecordsByKind {
     session: Option<(SavedSession, Entry)>,
     addresses: Vec<String>,
     tickets: Vec<(Sequence, Purpose, Entry)>,
-    /// By number.
+    /// The journaled batches of queued changes, by batch number.
     batches: BTreeMap<u64, BatchCopy>,
     changes_lost: BTreeMap<u64, Entry>,
     inodes: BTreeMap<u64, Records>,
@@ -79,7 +85,8 @@ struct RecordsByKind {
 
 /// What the metadata plane knows of the session and its files.
 struct LeaderState {
-    /// For each ticket: the reply, if its change was made. `None`: the session has expired.
+    /// For the sequence number of each journaled request: the leader's reply, if the change was
+    /// made. The whole map is `None` if the session has expired.
     made: Option<HashMap<Sequence, Option<OpReply>>>,
     handles: BTreeMap<(InodeId, HandleId), OpenHandle>,
     /// The attributes of the open files that still exist.
@@ -115,7 +122,8 @@ impl RecordsByKind {
                 Record::Note(_) | Record::LongNote { .. } => {}
             }
         }
-        // An inode without a file was closed, or its open had not returned.
+        // Drops the records of inodes without an open file: the file was closed, or its open had
+        // not returned yet.
         all.inodes.retain(|_, records| !records.files.is_empty());
         all
     }
@@ -211,7 +219,9 @@ impl FileSystem {
                 copy.keep_for(call);
             }
         }
-        // The tickets of commits are dropped only after the inodes' records have their results.
+        // The tickets (sequence numbers in use) of commits are kept until the inodes' journal
+        // records show the commits' results. If this process died earlier, the next one would need
+        // the tickets to learn those results.
         let mut tickets: Vec<Ticket> = Vec::new();
         for (sequence, purpose, entry) in sorted.tickets {
             let ticket = cluster.meta_sequences.inherit(sequence, Some(entry));
@@ -224,7 +234,8 @@ impl FileSystem {
                 (Purpose::Call(id, effect), made @ (None | Some(Some(_)))) => {
                     let Some(call) = calls.get(&id) else { continue };
                     call.prior_effects(|earlier| {
-                        // The call gets this handle with the remembered reply.
+                        // The handle is not released as unused: the repeated system call will get
+                        // it with the reply that the leader remembers.
                         if let (Some(Some(OpReply::Opened(opened))), None) = (&made, earlier.file) {
                             leader.handles.remove(&(opened.attr.inode, opened.handle));
                         }
@@ -248,12 +259,14 @@ impl FileSystem {
         for OpenHandle { handle, write, .. } in leader.handles.into_values() {
             self.shared.queue_release(SessionHandle { handle, epoch, write });
         }
-        // Writes are sent only after all inodes are restored, because each write tells the node
-        // that all lower sequence numbers have their replies.
+        // The restored writes are sent only after all inodes are restored. Each write tells the
+        // data node that all lower sequence numbers are answered, which is wrong until all restored
+        // numbers are registered.
         for (inode, ready) in restored {
             inode.send_all(ready);
-            // The claim is returned at once. If servers kept dying, a renewed claim would never get
-            // old enough to be returned.
+            // The claim to append at the file's end is returned at once. If server processes kept
+            // dying, each would restore the claim as new, and it would never get old enough to be
+            // returned.
             inode.return_end_soon();
         }
         cluster.leased.taken_over();
@@ -280,7 +293,8 @@ impl FileSystem {
         }
         saved.stale |= found.is_none();
         let attr = found.cloned().unwrap_or_else(|| Attr::blank(id, FileKind::File));
-        // No node can say whether a write of an expired session was applied (R20).
+        // If the session has expired, no data node can say whether a write that was already sent
+        // was applied (R20). Such a write counts as lost.
         let is_unknown =
             |copy: &JournalCopy| leader.made.is_none() && copy.saved.sequence.is_some();
         let has_changes = !copies.is_empty() || !saved.ends.is_empty();
@@ -312,8 +326,8 @@ impl FileSystem {
         };
         let handles = &mut leader.handles;
         let of_inode = (id, HandleId(0))..=(id, HandleId(u64::MAX));
-        // The session may have claimed the end of the file. The claim is restored only so that it
-        // is returned.
+        // The previous process may have claimed the file's end for appending. The client assumes
+        // so, in order to return the claim, which would otherwise block other writers.
         if handles.range(of_inode.clone()).any(|(_, handle)| handle.write) {
             inode.state().end_claim = Some(Claim::of_open(epoch, true));
         }
@@ -346,14 +360,16 @@ impl FileSystem {
         Some((inode, ready))
     }
 
-    /// Whether an earlier process has opened this file, but has left no record of it in the
-    /// journal.
+    /// Whether a previous server process of the mount has opened this handle, but has left no
+    /// record of it in the journal.
     pub fn is_orphan(&self, file: FileHandle) -> bool {
         file.0 < self.shared.first_number && self.file(file).is_err()
     }
 
-    /// Opens an orphan ([`Self::is_orphan`]) again, under its old handle. Its locks are lost. If it
-    /// is open for writing, it reports lost writes like a failed write. Calls must not overlap.
+    /// Opens a file again under its old handle, if the previous server process has left no journal
+    /// record of it ([`Self::is_orphan`]). The file's locks are lost. If the handle is for writing,
+    /// its next write or fsync reports that unsynced writes were lost. Two calls of this function
+    /// must not run at the same time.
     pub async fn adopt(&self, file: FileHandle, inode: InodeId) -> Result<()> {
         if !self.is_orphan(file) {
             return Ok(());
@@ -370,8 +386,8 @@ impl FileSystem {
 }
 
 impl SavedInode {
-    /// Removes what a commit of the first `changes` changes has included. The ends stay, because it
-    /// does no harm to commit them twice.
+    /// Clears the times and attributes that a successful commit of the first `changes` changes has
+    /// included. The end offsets of writes stay, because committing them twice does no harm.
     fn forget(&mut self, changes: u64) {
         if self.last_set <= changes {
             self.set = Default::default();
@@ -407,15 +423,16 @@ impl InodeState {
     }
 }
 
-/// Sends the batches of the earlier process. The log applies each once.
+/// Sends the batches of queued changes that the previous server process has left in the journal.
+/// The metadata log applies each batch at most once.
 async fn send_again(cluster: &Cluster, sorted: &RecordsByKind) -> Result<()> {
     let (shared, (session, _)) = (&cluster.shared, cluster.shared.session.current());
     let ended = sorted.changes_lost.keys().next_back();
     for copy in sorted.batches.values().filter(|copy| Some(&copy.saved.number) > ended) {
         let sent = match copy.read() {
             Ok((batch, _)) => match shared.send_batch(&Op::Batch(batch), Vec::new()).await? {
-                // A batch of a live session loses changes only if their job has ended, which is no
-                // error.
+                // If the batch's session is still alive, changes are dropped only because their job
+                // has ended. That is not reported as a loss.
                 _ if copy.saved.session == session => Ok(()),
                 done => check_nothing_dropped(&done, &Default::default()),
             },
@@ -432,13 +449,15 @@ async fn send_again(cluster: &Cluster, sorted: &RecordsByKind) -> Result<()> {
     Ok(())
 }
 
-/// Sends the queue again, and fetches what [`LeaderState`] has. Changes nothing in the journal.
+/// Sends the journaled batches again, and asks the leader for the session's replies, handles and
+/// file attributes. Changes nothing in the journal, so it can be repeated.
 async fn fetch_leader_state(cluster: &Cluster, sorted: &RecordsByKind) -> Result<LeaderState> {
     let shared = &cluster.shared;
     let (session, epoch) = shared.session.current();
     let mut leader = LeaderState { made: None, handles: BTreeMap::new(), attrs: HashMap::new() };
     if sorted.session.as_ref().is_some_and(|(saved, _)| saved.epoch == epoch) {
-        // While these tickets exist, the metadata plane keeps the replies.
+        // The tickets mark these sequence numbers as unanswered, so that the metadata plane keeps
+        // their replies.
         let sequences: Vec<Sequence> = sorted.tickets.iter().map(|ticket| ticket.0).collect();
         let _tickets: Vec<_> =
             sequences.iter().map(|s| shared.meta_sequences.inherit(*s, None)).collect();
@@ -451,7 +470,8 @@ async fn fetch_leader_state(cluster: &Cluster, sorted: &RecordsByKind) -> Result
         let cancels = Vec::from_iter(sequences.into_iter().map(cancel));
         leader.made = Some(stream::iter(cancels).buffer_unordered(AT_ONCE).try_collect().await?);
         send_again(cluster, sorted).await?;
-        // No request of the earlier process can open or close a handle any more.
+        // All requests of the previous process are now applied or cancelled, so the list of the
+        // session's handles can't change while it is read.
         for shard in 0..shared.meta.shards() {
             let mut after = None;
             loop {
@@ -467,7 +487,8 @@ async fn fetch_leader_state(cluster: &Cluster, sorted: &RecordsByKind) -> Result
                 }
             }
         }
-        // A file that was made without a request needs a handle before its directory is returned.
+        // A file that was created in a delegated directory has no handle at the leader. It gets one
+        // now, because the delegation that protected the open file will be returned.
         for (saved, _) in sorted.inodes.values().flat_map(|records| &records.files) {
             let (inode, open) = (saved.inode, OpenMode::default());
             let own = (inode, HandleId(0))..=(inode, HandleId(u64::MAX));
@@ -496,7 +517,8 @@ async fn fetch_leader_state(cluster: &Cluster, sorted: &RecordsByKind) -> Result
     let attrs = stream::iter(Vec::from_iter(inodes.map(attr))).buffer_unordered(AT_ONCE);
     leader.attrs = attrs.try_collect::<Vec<_>>().await?.into_iter().flatten().collect();
     if shared.synthetic.is_some() {
-        // If the token has ended meanwhile, the refusals above say nothing about the files.
+        // Fails if the token has expired meanwhile. The refusals above would then be caused by the
+        // token, and would not mean that the files are gone.
         shared.query_as(session, Query::Rights(None)).await?;
     }
     match shared.session.current().1 == epoch {

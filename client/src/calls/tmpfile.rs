@@ -13,18 +13,18 @@ use ebb_metaplane_protocol::op::{Publish, Replace, Source};
 use ebb_metaplane_protocol::shards::{of_inode, of_place};
 use ebb_metaplane_protocol::{FsError, Op};
 
-/// Limit of copies that are made of a new file whose directory keeps moving to other metadata
-/// shards.
+/// Maximum number of times that a tmpfile is copied to another metadata shard, if its target
+/// directory keeps moving between shards.
 const COPIES_MAX: usize = 8;
 
-/// How a file that appears in one step is created.
+/// The options for a file that appears complete in one step: mode, owner, and what it may replace.
 #[derive(Clone, Copy, Debug)]
 pub struct NewFile {
     /// Permission bits.
     pub mode: u32,
-    /// User and group.
+    /// The user and group that own the new file.
     pub owner: Owner,
-    /// Which existing file of the same name it may replace.
+    /// Which existing file of the same name the new file may replace.
     pub replace: Replace,
 }
 
@@ -32,8 +32,8 @@ impl FileSystem {
     /// Creates a tmpfile for [`Self::name_file`], and opens it for writing. Until it has a name, no
     /// other client can see it. If the handle is released before that, the file is removed.
     ///
-    /// The file will be named `name` in `dir`, or will be below a directory of that name that is
-    /// created later. This decides its metadata shard.
+    /// `dir` and `name` choose the file's metadata shard. They should be where the file will get
+    /// its name, or the name of a directory that is created later and will contain the file.
     pub async fn begin_file(&self, dir: &Attr, name: &[u8]) -> Result<OpenedFile> {
         self.reserve(Purpose::of(dir), dir.inode, name).await
     }
@@ -64,7 +64,8 @@ impl FileSystem {
         let mut named = self.publish(handle, parent, name, new, object).await;
         let shard = |file| of_inode(file, self.shared.cluster.meta.shards());
         let mut refused = self.inode_of(handle)?;
-        // If the directory has moved to another metadata shard, a copy made there gets the name.
+        // EXDEV means that the directory is in another metadata shard than the tmpfile. Then the
+        // file is copied to a tmpfile in that shard, and the copy gets the name.
         for _ in 0..COPIES_MAX {
             let Err(ClientError::Fs(FsError::CrossDevice)) = named else { break };
             let copy = self.reserve(Purpose::Bucket, parent, name).await?;
@@ -76,7 +77,8 @@ impl FileSystem {
                     Err(e) => Err(e),
                 };
             }
-            // `publish` has committed the copy, or returned the error.
+            // An error of the release can be ignored: either the copy is committed, or `named` has
+            // the error.
             let _ = self.release(copy.handle).await;
             if !has_moved {
                 break;

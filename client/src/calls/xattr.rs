@@ -13,7 +13,7 @@ use ebb_metaplane_protocol::xattr::{XattrMode, Xattrs, check_name};
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
 
 impl FileSystem {
-    /// All extended attributes, in the order of their names.
+    /// Returns all extended attributes of an inode, sorted by name.
     pub async fn xattrs(&self, inode: InodeId) -> Result<Xattrs> {
         if self.is_known_without_xattrs(inode) {
             return Ok(Xattrs::new());
@@ -69,12 +69,14 @@ impl FileSystem {
         self.shared.attr_op(op).await
     }
 
-    /// Whether the known attributes say that the inode has no extended attributes.
+    /// Whether cached attributes show that the inode has no extended attributes, so that no request
+    /// is needed.
     fn is_known_without_xattrs(&self, inode: InodeId) -> bool {
         let cluster = &self.shared.cluster;
         if let Some(open) = self.shared.inode(inode) {
             let state = open.state();
-            // This client writes the file, and uses its own attributes.
+            // While this client writes the file, the open inode's attributes are trusted for a
+            // short time, even without a lease.
             let own = state.can_defer_attrs()
                 && !state.attr_is_old
                 && state.attr_at.elapsed() < ATTR_AGE_MAX;

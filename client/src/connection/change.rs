@@ -20,12 +20,15 @@ use tracing::Instrument;
 /// Timeout for the flush of a write-through file. The leader gives up much earlier, unless the
 /// upload makes progress.
 const STORE_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
-/// Interval at which the client checks during that flush that the metadata plane still answers.
+/// While the client waits for the S3 flush of a write-through file, it checks at this interval that
+/// the metadata plane still answers.
 const STORE_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Pause while the file moves between metadata shards.
+/// Pause before the request to flush a write-through file is repeated, for example while the file
+/// moves between metadata shards.
 const STORE_PAUSE: Duration = Duration::from_millis(50);
 
-/// How a change is sent. The fields are the arguments of [`Shared::mutate_until`].
+/// The options for sending one change to the metadata plane. See [`Shared::mutate_until`] for the
+/// fields.
 #[derive(Clone, Copy)]
 pub(crate) struct Sending {
     pub(crate) purpose: Purpose,
@@ -35,11 +38,11 @@ pub(crate) struct Sending {
 }
 
 impl Shared {
-    /// Sends a change under the current session, exactly once (I7). After `Again` it is sent again
-    /// with the same sequence number: either it was not done, or its reply is still held back (a
-    /// truncate, R14). If the session has expired, a new one is opened, and the change is sent in
-    /// it, unless it names a handle of the old one (`same_session`). Returns the epoch of the
-    /// session in which the change was made.
+    /// Sends a change to the metadata plane, exactly once (I7). Returns the reply, and the epoch of
+    /// the session in which the change was made. After the reply `Again`, the change is sent again
+    /// with the same sequence number: either it was not made, or its reply is still held back (a
+    /// truncate, R14). If the session has expired, the change is sent in a new session, unless
+    /// `same_session` is set because the change names a handle of the old session.
     pub(crate) async fn mutate(&self, op: Op, same_session: Option<u64>) -> Result<(OpReply, u64)> {
         self.mutate_by(op, same_session, self.deadline()).await
     }
@@ -54,8 +57,8 @@ impl Shared {
         self.mutate_until(op, same_session, deadline, None).await
     }
 
-    /// Like [`Self::mutate_by`], but an `Again` with this `reason` is returned as an error, and not
-    /// retried.
+    /// Like [`Self::mutate_by`], but if the leader replies `Again` (retry later) with the text
+    /// `reason`, that reply is returned as an error instead of being retried.
     #[boxed]
     pub(crate) async fn mutate_until(
         &self,
@@ -132,14 +135,15 @@ impl Shared {
         .await
     }
 
-    /// The sequence number for a new change.
+    /// Allocates the sequence number for a new change, and records it in the journal if there is
+    /// one.
     pub(crate) fn ticket(&self, purpose: Purpose) -> Ticket {
         self.meta_sequences.begin_for(purpose, self.journal.as_ref())
     }
 
-    /// Cancels a change (R131). `None`: the change was not made, and never will be. Otherwise
-    /// returns its reply. That reply may come before other clients can see the change, so it must
-    /// not be passed to a program.
+    /// Cancels the change with this sequence number (R131). Returns `None` if the change was not
+    /// made, and never will be. Otherwise returns the change's reply. That reply may arrive before
+    /// other clients can see the change, so it must not be passed to a program.
     #[boxed]
     pub(crate) async fn cancel(
         &self,
@@ -169,7 +173,8 @@ impl Shared {
         Ok(made)
     }
 
-    /// Sends a change until it is made or refused. `ticket` may be replaced by a new one meanwhile.
+    /// Sends a change, with retries, until the leader has made or refused it. A retry may replace
+    /// `ticket` by a new sequence number.
     pub(crate) async fn send_change(
         &self,
         ticket: &mut Ticket,
@@ -187,7 +192,8 @@ impl Shared {
         result
     }
 
-    /// `in_doubt` is set while an attempt may have been applied without a reply.
+    /// Runs the retry loop of [`Self::send_change`]. Sets `in_doubt` to the request's id if an
+    /// attempt got no reply, and so may have been applied.
     #[boxed]
     pub(crate) async fn send_until_decided(
         &self,
@@ -198,11 +204,11 @@ impl Shared {
         in_doubt: &mut Option<RequestId>,
     ) -> Result<(OpReply, u64)> {
         let Sending { purpose, same_session, deadline, reason } = how;
-        // The time is noted before the wait for the queue, so that the cache keeps no reply that
-        // lacks a queued change.
+        // The request's start time is taken before the wait for queued changes. If more changes are
+        // queued during that wait, the cache then refuses the reply, which may lack them.
         let asked = self.leased.begin_query();
-        // Retries don't wait for the queue again, because a later batch may have to wait until this
-        // change has its reply (R19).
+        // Waits for queued changes only once, before the first attempt. A retry must not wait
+        // again: a later batch may itself be waiting for this change's reply (R19).
         match op.touches().is_private || matches!(op, Op::Batch(_)) {
             true => self.wait_for_queue(Some(of_op(op, self.meta.shards())), deadline).await?,
             false => self.sync_queue(deadline).await?,
@@ -242,14 +248,16 @@ impl Shared {
                 Err(FsError::Again { retry_after_ms, why }) if reason == Some(&why) => {
                     return Err(FsError::Again { retry_after_ms, why }.into());
                 }
-                // A shutdown may be undone (R38).
+                // `ShuttingDown` is retried, too, because the cluster's shutdown may be cancelled
+                // (R38).
                 Err(
                     e @ (FsError::Again { .. } | FsError::S3Unavailable(_) | FsError::ShuttingDown),
                 ) => {
-                    // A change that waits for a delegation was not made, and may wait long, so it
-                    // takes a new number. The leader keeps all replies after the oldest open
-                    // number, and refuses changes when it has too many. A rename keeps its number,
-                    // because it may have begun in another metadata shard.
+                    // A change that waits for another client's delegation was not made, and may
+                    // wait long, so the retry takes a new sequence number. The leader keeps all
+                    // replies after the oldest unanswered sequence number, and refuses changes when
+                    // it has too many. A rename keeps its number, because it may have begun in
+                    // another metadata shard.
                     let waits_for_delegation =
                         matches!(&e, FsError::Again { why, .. } if why == DELEGATED);
                     if waits_for_delegation && in_doubt.is_none() && !op.touches().is_rename() {
@@ -257,14 +265,16 @@ impl Shared {
                     }
                     wait_again(deadline, e).await.map_err(|e| e.of_request(id))?;
                 }
-                // The inode kept moving between metadata shards, and none has made the change.
+                // The inode kept moving between metadata shards, and no shard has made the change.
+                // So it is safe to retry with a new sequence number.
                 Err(FsError::Elsewhere { .. }) if Instant::now() < deadline => {
                     *ticket = self.ticket(purpose);
                 }
                 Err(FsError::SessionExpired) => {
                     self.reopen_session(epoch, deadline).await?;
-                    // No server remembers whether the change was made, and other clients may have
-                    // used its result.
+                    // After the session has expired, no server remembers whether an unanswered
+                    // attempt was applied. Repeating the change could undo what other clients did
+                    // since, so the call fails.
                     if doubt && same_session.is_none() && !op.touches().is_private {
                         return Err(ClientError::OutcomeLost(id));
                     }

@@ -38,12 +38,14 @@ pub struct Cluster {
 
 /// The state that all clones of a [`Cluster`] share.
 pub(crate) struct Shared {
-    /// A reference to this value, for the tasks of the queue.
+    /// A weak reference to this struct, from which the background tasks of the change queue are
+    /// started.
     pub(crate) me: Weak<Self>,
     pub(crate) runtime: Handle,
     pub(crate) config: Config,
     credential: Credential,
-    /// The synthetic directories. Only a client with a token has them.
+    /// The directories above the token's volumes, which exist only in this client. `None` for a
+    /// client that has the cluster key instead of a token.
     pub(crate) synthetic: Option<SyntheticDirs>,
     pub(crate) label: String,
     pub(crate) meta: MetaClient,
@@ -60,17 +62,19 @@ pub(crate) struct Shared {
     watching: OnceLock<JoinHandle<()>>,
 }
 
-/// The arguments for the connect of a client that has a journal.
+/// The extra arguments for connecting a mount's client, which keeps a journal and may continue a
+/// dead process's session.
 #[derive(Clone)]
 pub(crate) struct JournalSetup {
     pub(crate) journal: Arc<Journal>,
-    /// The session of an earlier process.
+    /// The session of the mount's previous server process, if the journal has one.
     pub(crate) session: Option<SavedSession>,
-    /// Until this time the kernel may rely on the leases of that process.
+    /// Until this time the kernel may still use what it cached under the leases of the previous
+    /// server process.
     pub(crate) cached_until: std::time::Instant,
 }
 
-/// The clients of this process, for [`Cluster::close_all`].
+/// All connected clients of this process, so that [`Cluster::close_all`] can close them.
 static ALL: std::sync::Mutex<Vec<Weak<Shared>>> = std::sync::Mutex::new(Vec::new());
 
 impl Shared {
@@ -168,7 +172,7 @@ impl Cluster {
         let all = std::mem::take(&mut *ALL.lock().unwrap_or_else(PoisonError::into_inner));
         let all: Vec<Self> =
             all.iter().filter_map(|s| Some(Self { shared: s.upgrade()? })).collect();
-        // A session that can't be closed expires.
+        // Errors are ignored: a session that can't be closed expires by itself.
         futures::future::join_all(all.iter().map(Self::close).collect::<Vec<_>>()).await;
     }
 
@@ -185,8 +189,8 @@ impl Cluster {
         self.shared.session.current().0
     }
 
-    /// Whether this is a synthetic directory: one above the volumes of the client's token. The
-    /// cluster doesn't know this inode number.
+    /// Whether `inode` is a synthetic directory: a directory above the volumes of the client's
+    /// token, which exists only in this client. The cluster doesn't know its inode number.
     pub fn is_synthetic_dir(&self, inode: InodeId) -> bool {
         self.shared.synthetic_path(inode).is_some()
     }
@@ -202,7 +206,8 @@ impl Cluster {
         self.shared.map.refresh(&self.shared.meta, have, false, self.shared.deadline()).await
     }
 
-    /// Sends an operator's call, after all queued changes.
+    /// Sends an administrative request to the leader, after waiting until all queued changes are
+    /// durable.
     pub async fn admin(&self, call: AdminCall, timeout: Duration) -> Result<AdminReply> {
         self.shared.sync_queue(self.shared.deadline()).await?;
         match self.shared.meta.call(&Request::Admin(call), timeout).await? {
@@ -216,16 +221,18 @@ impl Cluster {
         self.shared.leased.counts()
     }
 
-    /// A linearizable read, repeated while the reply is `Again`.
+    /// Sends a linearizable read of metadata to the leader, and repeats it while the reply is
+    /// `Again` (retry later).
     pub async fn query(&self, query: Query) -> Result<QueryReply> {
         self.shared.query(query).await
     }
 }
 
-/// Longest pause before a retry after `Again`, and the pause while S3 is unavailable.
+/// Maximum pause before a retry after the reply `Again`. Also the pause before a retry while S3 is
+/// unavailable.
 const AGAIN_MAX: Duration = Duration::from_secs(1);
-/// The time that the leader may need to find that S3 is still unavailable. No attempt starts closer
-/// to the deadline, because its error would blame the leader instead of S3.
+/// How long the leader may need to find that S3 is still unavailable. No retry starts with less
+/// time left before the deadline, because its timeout error would blame the leader instead of S3.
 const S3_ATTEMPT: Duration = Duration::from_secs(14);
 
 impl Shared {
@@ -234,7 +241,8 @@ impl Shared {
         Instant::now() + self.config.timeout
     }
 
-    /// A linearizable read, repeated while the reply is `Again`. Uses the cache if it can.
+    /// Answers a linearizable read of metadata from the cache, or else sends it to the leader.
+    /// Repeats the request while the reply is `Again` (retry later).
     pub(crate) async fn query(&self, query: Query) -> Result<QueryReply> {
         if let Some(synthetic) = &self.synthetic
             && let Some(reply) = self.query_synthetic(synthetic, &query).await?
@@ -244,7 +252,8 @@ impl Shared {
         self.query_leader(query).await
     }
 
-    /// The path of a synthetic directory. `None` for a real inode.
+    /// The path of `inode`, if it is a directory above the token's volumes that exists only in this
+    /// client. `None` for a real inode.
     pub(crate) fn synthetic_path(&self, inode: InodeId) -> Option<String> {
         self.synthetic.as_ref()?.path_of(inode)
     }
@@ -266,7 +275,8 @@ impl Shared {
         }
     }
 
-    /// Like [`Self::query`], with a given session and without the cache.
+    /// Sends a query to the leader in the name of `session`, with retries. Unlike [`Self::query`],
+    /// this neither reads nor fills the cache.
     #[boxed]
     pub(crate) async fn query_as(&self, session: SessionId, query: Query) -> Result<QueryReply> {
         let deadline = self.deadline();
@@ -277,7 +287,8 @@ impl Shared {
         }
     }
 
-    /// Sends a query once. `None`: the reply was `Again`, and the pause before a retry is over.
+    /// Sends a query to the leader once. If the reply is "retry later", pauses and returns `None`,
+    /// so that the caller can send it again.
     async fn ask(
         &self,
         session: SessionId,
@@ -285,8 +296,9 @@ impl Shared {
         deadline: Instant,
     ) -> Result<Option<QueryReply>> {
         let request = Request::Query { session, query: query.clone() };
-        // A query waits for the queued changes. These three needn't: they show no name in a
-        // delegated directory, and the cache doesn't keep their replies.
+        // A query first waits for the queued changes, so that its reply includes them. `Resolve`,
+        // `Rights` and `StatFs` needn't wait: they show no name in a delegated directory, and their
+        // replies aren't cached.
         if !matches!(query, Query::Resolve { .. } | Query::Rights(_) | Query::StatFs) {
             self.wait_for_queue(Some(of_request(&request, self.meta.shards())), deadline).await?;
         }
@@ -306,7 +318,8 @@ impl Shared {
         reply.map_err(|e| e.of_request(id))
     }
 
-    /// Replaces the session of `epoch`, unless another task has done so.
+    /// Opens a new session in place of the expired session with this `epoch`, unless another task
+    /// has already done so. Drops all state of the old session.
     pub(crate) async fn reopen_session(&self, epoch: u64, deadline: Instant) -> Result<()> {
         if self.session.reopen(&self.meta, &self.label, epoch, deadline).await? {
             tracing::warn!(label = self.label, "the session had expired, and a new one was opened");
@@ -318,7 +331,8 @@ impl Shared {
         Ok(())
     }
 
-    /// The identity of a data connection. If `session` was just replaced, nodes refuse its pass.
+    /// The identity that the client presents when it connects to a data node. If `session` was just
+    /// replaced, the credential belongs to the new session, and the node refuses the connection.
     pub(crate) fn identity(&self, cluster: ClusterId, session: SessionId, lane: u32) -> Identity {
         let (user, pass) = self.session.pass();
         Identity {
@@ -331,7 +345,8 @@ impl Shared {
     }
 }
 
-/// Pauses before a retry. Returns the refusal if the deadline comes first.
+/// Pauses before a refused request is retried. Returns `refusal` as the error if the retry couldn't
+/// finish before `deadline`.
 pub(crate) async fn wait_again(deadline: Instant, refusal: FsError) -> Result<()> {
     let (pause, attempt) = match refusal {
         FsError::Again { retry_after_ms: ms, .. } => {

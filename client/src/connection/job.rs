@@ -1,4 +1,5 @@
-//! Jobs: directories that live as long as they are held (docs/use/JOBS.md).
+//! Jobs: directories for temporary data, which are removed when no client holds them any more
+//! (docs/use/JOBS.md).
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -14,15 +15,16 @@ impl Cluster {
         self.held(Op::BeginJob { label: label.to_owned(), hints, hold_ms: ms(hold) }).await
     }
 
-    /// Makes this client the holder of a live job, instead of the one before. From now on the job
-    /// lives as long as this client's session, and at least for `hold`. ENOENT if it has ended.
+    /// Makes this client the holder of a running job, in place of the previous holder. From now on
+    /// the job lives as long as this client's session, and at least for `hold`. Fails with ENOENT
+    /// if the job has ended.
     pub async fn hold_job(&self, number: u64, hold: Duration) -> Result<JobInfo> {
         self.held(Op::HoldJob { job: number, hold_ms: ms(hold) }).await
     }
 
-    /// Ends a job, even if another session holds it. When this returns, its path is gone; its files
-    /// are removed in the background. Those that are open stay until they are closed. ENOENT if it
-    /// has ended.
+    /// Ends a job, even if another session holds it. When this returns, the job's directory is
+    /// gone, and its files are removed in the background. Open files stay until they are closed.
+    /// Fails with ENOENT if the job has already ended.
     pub async fn end_job(&self, number: u64) -> Result<()> {
         self.shared.mutate(Op::EndJob { job: number }, None).await.map(drop)
     }
@@ -35,7 +37,7 @@ impl Cluster {
         }
     }
 
-    /// Sends an operation whose reply is a job.
+    /// Sends an operation that begins or holds a job, and returns the job from its reply.
     async fn held(&self, op: Op) -> Result<JobInfo> {
         match self.shared.mutate(op, None).await? {
             (OpReply::Job(job), _) => Ok(*job),

@@ -22,13 +22,15 @@ impl MapCache {
         Arc::clone(&self.map.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Drops the map, because a new cluster may count its versions from the start.
+    /// Drops the cached cluster map. The cluster may have been restarted, and then its map versions
+    /// begin again at a lower number.
     pub(crate) fn forget(&self) {
         *self.map.write().unwrap_or_else(PoisonError::into_inner) = Arc::default();
     }
 
-    /// Fetches a map newer than `have`. Only one request is in flight; other callers use its reply.
-    /// With `wake`, the metadata plane starts nodes if the cluster is scaled to zero.
+    /// Fetches the cluster map, unless the cached map is already newer than version `have`.
+    /// Concurrent callers share one request. With `wake`, the metadata plane starts data nodes if
+    /// the cluster is scaled to zero.
     #[boxed]
     pub(crate) async fn refresh(
         &self,

@@ -1,4 +1,5 @@
-//! Connections to the data nodes: one per core and lane, with the grants that each has carried.
+//! The pool of connections to the data nodes. There is one connection for each core of a node and
+//! each lane (a class of requests). Each connection remembers which grants were sent on it.
 
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::hash::HashMap;
@@ -8,20 +9,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Limit of grants that are remembered as sent on one connection. If a core has dropped a grant, it
-/// asks for it again.
+/// Maximum number of grants that are remembered as sent on one connection. Beyond it the client
+/// forgets them all, and sends each again at its next use.
 const PRESENTED_MAX: usize = 8192;
 /// Timeout of a connect with its handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Where a core listens.
+/// The host and port on which one core of a data node listens.
 #[derive(Clone, Copy)]
 pub(crate) struct Address<'a> {
     pub(crate) host: &'a str,
     pub(crate) port: u16,
 }
 
-/// A connection to a core, with the grants that it has carried.
+/// A connection to one core of a data node, with the grants that were already sent on it.
 pub(crate) struct Link {
     pub(crate) connection: Connection,
     epoch: u64,
@@ -39,7 +40,8 @@ impl Link {
         lock(&self.presented).get(&inode) == Some(&tag)
     }
 
-    /// Records that a grant was sent, or with `None` that the core doesn't have it.
+    /// Records that the grant with `tag` was sent on this connection. With `None`, records that the
+    /// data node's core has no grant for the inode.
     pub(crate) fn mark_presented(&self, inode: InodeId, tag: Option<GrantTag>) {
         let mut presented = lock(&self.presented);
         match tag {
@@ -55,7 +57,8 @@ impl Link {
         }
     }
 
-    /// Sends a grant to the core, and with it a request. Returns both replies.
+    /// Sends a grant to the data node's core, immediately followed by a request that needs the
+    /// grant. Returns the replies to both.
     #[boxed]
     pub(crate) async fn present_and_call(
         &self,
@@ -71,22 +74,25 @@ impl Link {
         self.connection.close();
     }
 
-    /// The error for a request whose reply is no longer awaited. The request may have taken effect.
+    /// The error for a request that the client stops waiting for. The data node may still have
+    /// carried the request out.
     pub(crate) fn abandoned_error(&self) -> RpcError {
         RpcError::Closed { address: self.connection.address().to_owned() }
     }
 }
 
-/// A core and a lane.
+/// Identifies a connection in the pool: the data node's core, and the lane (which of the
+/// connections to that core).
 type Key = (CoreRef, u32);
-/// The running attempt to connect, and the number of failures. Callers that wait for an attempt
-/// share its error. If each made its own attempt in turn, they would notice late that the group has
-/// another primary.
+/// The state of the attempts to connect to one core, shared by all callers. Callers that waited for
+/// an attempt share its error. If each made its own attempt in turn, they would notice late that
+/// the placement group has another primary.
 type Slot = Arc<Connecting>;
 
 #[derive(Default)]
 struct Connecting {
-    /// Locked during an attempt. Has the address and the reason of the last failure.
+    /// The address and the error message of the last failed attempt to connect. The mutex is held
+    /// during an attempt.
     last_failure: tokio::sync::Mutex<Option<(String, String)>>,
     failures: AtomicU64,
 }
@@ -97,7 +103,7 @@ struct PoolState {
     connecting: HashMap<Key, Slot>,
 }
 
-/// The open connections.
+/// The client's open connections to data nodes.
 #[derive(Default)]
 pub(crate) struct Pool {
     state: Mutex<PoolState>,
@@ -111,8 +117,8 @@ impl Pool {
         (same && !link.connection.is_closed()).then(|| Arc::clone(link))
     }
 
-    /// The connection to a core on `lane`. If there is none for this session's epoch, connects with
-    /// `identity`.
+    /// Returns the connection to a data node's core on `lane`. If the session with this `epoch` has
+    /// no such connection yet, connects with `identity`.
     pub(crate) async fn link(
         &self,
         map: &ClusterMap,
@@ -151,7 +157,8 @@ impl Pool {
             presented: Mutex::default(),
         });
         let mut state = lock(&self.state);
-        // Removes cores that left the map, so that the pool stays as small as the cluster.
+        // Drops closed connections, and those to data nodes that have left the cluster map, so that
+        // the pool doesn't grow without bound.
         state.links.retain(|(core, _), l| {
             !l.connection.is_closed() && map.nodes.iter().any(|n| n.id == core.node)
         });

@@ -29,40 +29,48 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// If a batch has no reply for this time, new changes wait instead of joining the queue.
+/// If the batch in flight has had no reply for this long, new changes block instead of being
+/// queued.
 const UNANSWERED_MAX: Duration = Duration::from_millis(100);
-/// If a batch has no reply for this time, requests that don't depend on it stop waiting for it.
+/// If the batch in flight has had no reply for this long, requests that don't depend on its changes
+/// stop waiting for it.
 const BYPASS_AFTER: Duration = Duration::from_secs(1);
-/// A mount reports lost changes for this time, from the first report on.
+/// After queued changes were lost, a mount fails further changes and syncs for this long, counted
+/// from the first call that got the error.
 const LOSS_REPORT_TIME: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
-    /// Set in the task that sends the batches. Its own requests must not wait behind them.
+    /// Marks the task that sends the batches of queued changes. That task's requests must not wait
+    /// for the queue, or the task would wait for itself.
     pub(crate) static IS_SENDER: ();
 }
 
 pub(crate) type Core = Delegated<Recorder>;
 
-/// The client's own data about a batch that has not ended.
+/// What the client tracks about a batch of queued changes until the batch has its reply, or is
+/// lost.
 pub(crate) struct Pending {
-    /// The times of the batch's first and last change.
+    /// The times at which the batch's first change and its last change were queued.
     pub(crate) made: (Instant, Instant),
-    /// The leases that the batch's changes have ended.
+    /// The leases (inode and lease number) that the client has given up because of the batch's
+    /// changes. The batch's request reports them to the leader.
     pub(crate) dropped: Vec<(InodeId, u64)>,
-    /// The changed directories that are in jobs. Their changes are dropped if the job ends (R87).
+    /// The directories of this batch that belong to jobs. The leader drops changes in them if the
+    /// job has ended, which is not an error (R87).
     pub(crate) in_jobs: BTreeSet<InodeId>,
     shard: u8,
-    /// Whether the batch does more than return delegations.
+    /// Whether the batch has a real change, as opposed to only returns of delegations.
     has_changes: bool,
     last_dir: InodeId,
     copy: Option<BatchCopy>,
 }
 
-/// Tells the cache and the journal of each queued change.
+/// Observes each change that is queued: invalidates the affected entries of the metadata cache, and
+/// appends the change to the journal.
 pub(crate) struct Recorder {
     leased: Arc<MetadataCache>,
     journal: Option<Arc<Journal>>,
-    /// By the number of the batch.
+    /// The batches that have no reply yet, by batch number.
     pub(crate) pending: BTreeMap<u64, Pending>,
 }
 
@@ -85,45 +93,50 @@ impl Observer for Recorder {
     }
 }
 
-/// A loss of queued changes whose calls had returned.
+/// The record that queued changes were lost, after their system calls had already returned success.
 struct Failure {
     error: ClientError,
-    /// When a call first got the error.
+    /// When a system call first received the error about the lost changes.
     reported: Option<Instant>,
     _copy: Option<Entry>,
 }
 
 pub(crate) struct QueueState {
     pub(crate) core: Core,
-    /// Whether the task that sends batches runs.
+    /// Whether the background task that sends batches is running.
     pub(crate) has_sender: bool,
-    /// Whether the task that returns delegations runs.
+    /// Whether the background task that returns delegations is running.
     pub(crate) has_returner: bool,
-    /// The batches up to this number are sent at once, because a call waits for them.
+    /// The highest batch number for which a call is waiting. Batches up to this number are sent
+    /// without the usual delay.
     pub(crate) awaited: u64,
     /// When the batch in flight was sent.
     pub(crate) sent: Option<Instant>,
-    /// Until when the metadata plane is assumed to have no space for inline data. Index 0 is for
-    /// files outside of jobs, index 1 for files in jobs.
+    /// After the metadata plane has refused inline data for lack of space, small files go to the
+    /// data nodes until this time. Index 0 is for files outside of jobs, index 1 for files in jobs.
     pub(crate) inline_full_until: [Option<Instant>; 2],
-    /// Another client may wait for the delegations that are being returned.
+    /// Whether the leader has recalled a delegation that is not returned yet. Another client may be
+    /// waiting, so the return is sent without delay.
     pub(crate) has_recall: bool,
     failure: Option<Failure>,
-    /// Directories with lost changes, in which no call has failed yet.
+    /// Directories in which queued changes were lost, and in which no call has reported that loss
+    /// yet.
     pub(crate) lost_in: BTreeSet<InodeId>,
-    /// Why the leader refuses the batch in flight. The batch is sent again until the token is
-    /// valid.
+    /// The error with which the leader refuses the batch in flight, such as an expired token. The
+    /// batch is sent again until the token is valid.
     pub(crate) denied: Option<ClientError>,
-    /// The numbers of the batches from the first lost one to the last.
+    /// The range of batch numbers from the first lost batch to the last lost batch.
     pub(crate) lost: Option<RangeInclusive<u64>>,
-    /// A request has not waited for the queue, so the cache may have a reply that lacks a change.
+    /// Whether a request was sent without waiting for the queued changes. The cache may then hold a
+    /// reply that lacks a queued change, and is reset after the batch.
     pub(crate) is_bypassed: bool,
     /// The client is about to end, and queues no more changes.
     pub(crate) is_stopping: bool,
 }
 
 impl QueueState {
-    /// Records a [`Failure`]. Call this before the lost batches leave the journal.
+    /// Records that queued changes were lost, so that later changes and syncs fail. Call this
+    /// before the lost batches are erased from the journal.
     pub(crate) fn note_loss(&mut self, error: &ClientError) {
         tracing::error!(%error, "the last changes of this client may be lost");
         let record = Record::ChangesLost(self.core.queue.ended());
@@ -134,15 +147,17 @@ impl QueueState {
         });
     }
 
-    /// Makes the first change or sync in a directory with lost changes fail. The error is raised
-    /// again for each directory, because another program may have received the first one.
+    /// If queued changes in `dir` were lost, makes the next change or sync fail. The error is
+    /// raised once for each such directory, because the first report may have gone to another
+    /// program.
     pub(crate) fn report_loss_in(&mut self, dir: InodeId) {
         if self.lost_in.remove(&dir) {
             self.note_loss(&ClientError::UnsyncedLost);
         }
     }
 
-    /// The number of batches with changes, and whether calls fail because changes were lost.
+    /// Returns the number of unconfirmed batches that have changes, and whether calls currently
+    /// fail because queued changes were lost.
     pub(crate) fn batch_stats(&self) -> (u64, bool) {
         let batches = self.core.observer.pending.values().filter(|pending| pending.has_changes);
         (batches.count() as u64, self.failure.is_some())
@@ -154,14 +169,15 @@ impl QueueState {
     }
 }
 
-/// The queue's state, and the signals between callers and its tasks.
+/// The queue of changes in delegated directories, and the notifications between callers and the
+/// queue's background tasks.
 pub(crate) struct Batches {
     state: Mutex<QueueState>,
     /// Wakes the task that sends batches.
     pub(crate) is_due: Notify,
     /// Wakes the task that returns delegations.
     pub(crate) is_recalled: Notify,
-    /// Notified when a batch has ended.
+    /// Wakes waiting callers when a batch has its reply, or was given up.
     pub(crate) ended: Notify,
 }
 
@@ -196,12 +212,14 @@ impl Batches {
     }
 }
 
-/// A change that is being sent as a request.
+/// A guard for a change that is being sent as a request of its own, not in a batch. When it is
+/// dropped, the affected inodes may be cached again.
 pub(crate) struct PendingRequest<'a> {
     shared: &'a Shared,
     number: u64,
     pub(crate) forgotten: Forgotten,
-    /// The leader has answered each attempt, or has made the change.
+    /// Whether the change's result is known: the leader has made the change, or has answered every
+    /// attempt.
     pub(crate) is_decided: bool,
 }
 
@@ -210,8 +228,9 @@ impl Drop for PendingRequest<'_> {
         self.shared.queue().core.end_request(self.number);
         if !self.forgotten.recall_exempt.is_empty() {
             if !self.is_decided {
-                // The change may still be made, and the leader would not recall its inodes in this
-                // epoch (R84). A reset begins a new epoch.
+                // The change may still be applied later, and the request told the leader not to
+                // recall this client's leases on its inodes (R84). So the cache could become stale
+                // unnoticed. A reset begins a new lease epoch, which ends that exemption.
                 self.shared.leased.reset();
             }
             self.shared.leased.end_change(&mut self.forgotten, |_| {});
@@ -226,15 +245,17 @@ impl Shared {
         state
     }
 
-    /// How long the delegations may still be used, which is as long as the lease lasts. The session
-    /// lasts at least as long. Also updates the delegation's attributes of `inode` from the cache.
+    /// How long the client may still use its delegations: the remaining time of its lease in their
+    /// metadata shard. `None` if it has no delegation or no lease. Also refreshes the delegation's
+    /// copy of the attributes of `inode` from the metadata cache.
     fn usable(&self, state: &mut QueueState, inode: InodeId) -> Option<Duration> {
         let shard = state.core.shard()?;
         state.core.learn(inode, || self.leased.attr(inode));
         self.leased.lease_remaining(shard)
     }
 
-    /// The reply to a query, if a delegation or the cache has it.
+    /// Answers a query without a request, from a delegated directory or from the metadata cache.
+    /// `None`: the leader must be asked.
     pub(crate) fn cached_reply(&self, query: &Query) -> Option<Result<QueryReply>> {
         self.reply_from_delegation(query).or_else(|| self.leased.cached_reply(query))
     }
@@ -279,7 +300,8 @@ impl Shared {
             .then_some(left.min(KERNEL_CACHE_TTL))
     }
 
-    /// Lets `request` ask for delegations, and waits for the batch whose number it returns.
+    /// Runs `request`, which may queue a request for delegations. If `request` returns a batch
+    /// number, waits for the reply to that batch.
     pub(crate) async fn request_delegation(
         &self,
         request: impl FnOnce(&mut Core, Instant) -> Option<u64>,
@@ -297,14 +319,16 @@ impl Shared {
         Box::pin(unless_interrupted(self.wait_for(batch, |_| true, self.deadline()))).await
     }
 
-    /// Lets `decide` queue a change of an inode, or of a name in it. `None`: the change needs a
-    /// request.
+    /// Runs `decide`, which tries to queue a change of `inode` or of a name in it. Waits and
+    /// retries while the queue is full. Returns the inode's attributes, or `None` if the change
+    /// needs a request of its own.
     pub(crate) async fn decide(
         &self,
         inode: InodeId,
         mut decide: impl FnMut(&mut Core, Now) -> Decided,
     ) -> Result<Option<Attr>> {
-        // An earlier process may have sent the request.
+        // The kernel repeats this call after the mount's previous server died, and that server may
+        // already have sent it as a request. Queueing it could apply the change twice.
         if SystemCall::current().is_some_and(|call| call.is_repeated) {
             return Ok(None);
         }
@@ -345,8 +369,9 @@ impl Shared {
         decided
     }
 
-    /// Must come before a change is sent as a request. Gives up the leases and the delegations that
-    /// the leader would otherwise have to recall from this client (R84).
+    /// Prepares for a change that is sent as a request; call this before sending. Gives up the
+    /// leases and delegations that the leader would otherwise have to recall from this client
+    /// (R84).
     pub(crate) async fn prepare_request(
         &self,
         op: &Op,
@@ -393,7 +418,8 @@ impl Shared {
         Ok(pending)
     }
 
-    /// Takes the leader's reply to a query, if it is a look-up in a delegated directory.
+    /// If `query` is a look-up in a delegated directory, tells the delegation whether the leader
+    /// has found the name. Ignores all other queries.
     pub(crate) fn note_reply(&self, query: &Query, reply: &Result<QueryReply>, sent: Instant) {
         if let Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } = query
             && let Ok(_) | Err(ClientError::Fs(FsError::NotFound)) = reply
@@ -402,8 +428,9 @@ impl Shared {
         }
     }
 
-    /// Waits until the batches of all changes so far have ended. If the queue is stuck, waits only
-    /// if it has changes for `shard`, or, for `None`, any changes.
+    /// Waits until all batches that are queued now have their replies. If the batch in flight has
+    /// had no reply for a second, keeps waiting only if the queue has changes for the metadata
+    /// shard `shard` (for `None`: for any shard).
     pub(crate) async fn wait_for_queue(
         &self,
         shard: Option<u8>,
@@ -423,13 +450,14 @@ impl Shared {
         Box::pin(self.wait_for(last, must_wait, deadline)).await
     }
 
-    /// Waits for all queued changes. Fails if changes were lost, because no later change may exist
-    /// without them.
+    /// Waits until all queued changes are durable. Fails if queued changes were lost, because a
+    /// later change must not be applied without the earlier ones.
     pub(crate) async fn sync_queue(&self, deadline: awake::Instant) -> Result<()> {
         self.wait_for_queue(None, deadline).await?;
         let failure = &mut self.queue().failure;
-        // A library's failure lasts for ever. A mount's ends, because the mount serves other
-        // programs, too, and can't connect again.
+        // For a program that uses the library, a loss of changes fails all later calls. For a
+        // mount, the error ends after a few seconds, because the mount also serves other programs,
+        // and can't reconnect.
         failure.take_if(|failure| {
             SystemCall::current().is_some()
                 && failure.reported.get_or_insert(Instant::now()).elapsed() > LOSS_REPORT_TIME
@@ -437,8 +465,8 @@ impl Shared {
         failure.as_ref().map_or(Ok(()), |failure| Err(failure.error.clone()))
     }
 
-    /// Waits until `batch` has ended. If the queue is stuck, the wait goes on only while
-    /// `must_wait` is true.
+    /// Waits until the batch with the number `batch` has its reply. If the batch in flight has had
+    /// no reply for a second, keeps waiting only while `must_wait` returns true.
     async fn wait_for(
         &self,
         batch: u64,

@@ -20,12 +20,14 @@ use std::time::{Duration, Instant};
 /// A batch is sent after this time without a new change. It is sent earlier if it is full or a call
 /// waits for it.
 const IDLE_MAX: Duration = Duration::from_millis(30);
-/// A batch is sent at this age at the latest. The limit is long enough for a slow machine to
-/// collect many changes.
+/// Maximum time from a batch's first change until the batch is sent. It is long enough for a slow
+/// machine to collect many changes.
 const AGE_MAX: Duration = Duration::from_millis(200);
-/// Interval at which delegations are checked for their return.
+/// Interval at which the client checks whether a delegation is idle or recalled, and so must be
+/// returned.
 const RETURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Pause after a batch has failed.
+/// Pause before a batch of queued changes is sent again, or before the next batch after a failed
+/// one.
 const PAUSE: Duration = Duration::from_millis(200);
 
 impl QueueState {
@@ -43,7 +45,8 @@ fn changed_dirs(batch: &Batch) -> impl Iterator<Item = InodeId> {
 }
 
 impl Shared {
-    /// Starts the tasks that have work.
+    /// Starts the task that sends batches and the task that returns delegations, each if it has
+    /// work and isn't running yet.
     pub(crate) fn start_tasks(&self, state: &mut QueueState) {
         let queue = &state.core.queue;
         if queue.begun() > queue.ended() && !state.has_sender {
@@ -59,13 +62,14 @@ impl Shared {
         }
     }
 
-    /// Has all batches so far sent at once.
+    /// Makes the sender task send all queued batches without the usual delay.
     fn send_now(&self, state: &mut QueueState) {
         state.awaited = state.core.queue.begun();
         self.batches.is_due.notify_one();
     }
 
-    /// Takes the recalls of a metadata shard's leader.
+    /// Handles the recall of the delegations of `dirs` by the leader of a metadata shard: starts to
+    /// return them.
     pub(crate) fn recalled(&self, shard: u8, dirs: &[InodeId]) {
         if !dirs.is_empty() {
             let mut state = self.queue();
@@ -137,7 +141,8 @@ impl Shared {
         self.batches.ended.notify_waiters();
     }
 
-    /// Sends a batch until it is decided, or no program uses this client any more.
+    /// Sends a batch of queued changes, and retries until the leader has applied or refused it.
+    /// Gives up when no program uses this client any more.
     pub(crate) async fn send_batch(
         &self,
         op: &Op,
@@ -155,7 +160,8 @@ impl Shared {
             {
                 Ok((OpReply::Batched(done), _)) => return Ok(*done),
                 Ok(_) => return Err(ClientError::Metadata("no batch in the reply".into())),
-                // The log applies a batch once, also in a later session (R165).
+                // It is safe to send the batch again in a new session: the metadata log applies
+                // each batch only once (R165).
                 Err(ClientError::OutcomeLost(_) | ClientError::Fs(FsError::SessionExpired))
                     if is_used() => {}
                 Err(e) if e.is_outage() && is_used() => tokio::time::sleep(PAUSE).await,
@@ -170,7 +176,8 @@ impl Shared {
     }
 }
 
-/// Fails if changes were dropped, unless their job has ended (R87).
+/// Fails if the leader has dropped changes of a batch, unless they were in the directory of a job
+/// that has ended (R87).
 pub(crate) fn check_nothing_dropped(done: &Batched, in_jobs: &BTreeSet<InodeId>) -> Result<()> {
     match done.applied.dropped_in.iter().find(|dir| done.applied.is_lost || !in_jobs.contains(dir))
     {
@@ -189,8 +196,8 @@ async fn return_delegations(shared: Weak<Shared>) {
                 return;
             }
             let (held, open) = (state.core.count(), state.core.tend(Instant::now()));
-            // While the client has other delegations, the returns of idle ones wait for its next
-            // batch.
+            // Sends the returns at once only if no delegation is left, or if a recall waits.
+            // Otherwise the returns of idle delegations go with the client's next batch.
             let left = state.core.count();
             if left == 0 || left < held && state.has_recall {
                 shared.send_now(&mut state);

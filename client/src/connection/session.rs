@@ -1,4 +1,5 @@
-//! Opens a session, and replaces an expired one (PROTOCOL §5). The watch call renews it.
+//! Opens the client's session with the metadata plane, and replaces the session when it has expired
+//! (PROTOCOL §5). `watch.rs` keeps the session alive.
 
 use crate::Result;
 use crate::base::deadline::lock_until;
@@ -12,15 +13,16 @@ use ebb_rpc::awake::Instant;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
-/// Space for the servers' addresses in the session's record.
+/// Maximum number of bytes for the metadata servers' addresses in the session's journal record.
 const ADDRESSES_BYTES_MAX: usize = 800;
 
-/// The current session. `epoch` counts the sessions of this client. Handles, grants and connections
-/// contain it, so that those of an expired session are recognised.
+/// The client's current session with the metadata plane. Its *epoch* counts the sessions that this
+/// client has had. Handles, grants and connections carry the epoch, so that those of an expired
+/// session are recognised.
 pub(crate) struct Session {
     state: Mutex<SessionState>,
-    /// Locked while the session is replaced. `true`: the client was closed, and opens no new
-    /// session.
+    /// Whether the client was closed, and must not open a new session. The mutex is also held while
+    /// an expired session is replaced.
     closed: tokio::sync::Mutex<bool>,
     entry: OnceLock<Mutex<Entry>>,
 }
@@ -34,7 +36,8 @@ struct SessionState {
     pass: (UserId, [u8; 32]),
 }
 
-/// Opens a new session, or finds that of `client`.
+/// Asks the leader for a session. With the identity `client` of an earlier process, the leader
+/// returns that process's session if it is still alive.
 async fn open(
     meta: &MetaClient,
     client: Option<u128>,
@@ -67,7 +70,8 @@ async fn open(
 }
 
 impl Session {
-    /// Opens a session. If the `earlier` session is still alive, takes it over, with its epoch.
+    /// Opens a session. If the session of the mount's previous process (`earlier`) is still alive,
+    /// continues that session, with the same epoch.
     pub(crate) async fn open(
         meta: &MetaClient,
         earlier: Option<SavedSession>,
@@ -75,7 +79,8 @@ impl Session {
         timeout: Duration,
     ) -> Result<Self> {
         let mut state = match open(meta, earlier.map(|e| e.client), label, timeout).await {
-            // The earlier session is another token's.
+            // The previous process's session belongs to another token, so a new session is opened
+            // instead.
             Err(ClientError::Fs(FsError::Denied(_))) if earlier.is_some() => {
                 open(meta, None, label, timeout).await?
             }
@@ -87,7 +92,8 @@ impl Session {
         Ok(Self { state: Mutex::new(state), closed: Default::default(), entry: OnceLock::new() })
     }
 
-    /// The session's record in a journal.
+    /// Builds the journal record with which the mount's next server process finds this session and
+    /// the metadata servers.
     pub(crate) fn record(&self, meta: &MetaClient) -> Record {
         let (SessionState { client, id, epoch, .. }, mut space) =
             (self.state(), ADDRESSES_BYTES_MAX);
@@ -98,7 +104,8 @@ impl Session {
         Record::Session(SavedSession { client, id, epoch }, addresses)
     }
 
-    /// Saves the session in this journal entry, now and after each change.
+    /// Writes the session to this journal entry, and keeps the entry, so that [`Self::save`]
+    /// updates it later.
     pub(crate) fn save_in(&self, entry: Entry, meta: &MetaClient) {
         self.entry.get_or_init(|| Mutex::new(entry));
         self.save(meta);
@@ -106,7 +113,8 @@ impl Session {
 
     pub(crate) fn save(&self, meta: &MetaClient) {
         if let Some(entry) = self.entry.get() {
-            // The record is made under the lock, so an older one can't be written later.
+            // The record is built while the entry is locked, so that a concurrent save can't
+            // overwrite it with older state.
             let entry = entry.lock().unwrap_or_else(PoisonError::into_inner);
             entry.write(&self.record(meta));
         }
@@ -116,13 +124,14 @@ impl Session {
         *self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The session and its epoch.
+    /// Returns the current session's id, and its epoch: a counter that grows each time this
+    /// client's session is replaced.
     pub(crate) fn current(&self) -> (SessionId, u64) {
         let s = self.state();
         (s.id, s.epoch)
     }
 
-    /// How long the session lives without a watch call.
+    /// How long the leader keeps the session alive if the client doesn't renew it.
     pub(crate) fn ttl(&self) -> Duration {
         self.state().ttl
     }
@@ -136,7 +145,8 @@ impl Session {
         self.state().pass
     }
 
-    /// Replaces the session of `epoch`. `false`: another task has already done so.
+    /// Opens a new session in place of the expired session with this `epoch`. Returns `false` if
+    /// another task has already done so.
     pub(crate) async fn reopen(
         &self,
         meta: &MetaClient,

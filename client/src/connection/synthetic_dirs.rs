@@ -19,9 +19,11 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The token's rights are fetched again at this age. So a new volume appears within this time.
+/// Maximum age of the cached rights of the client's token. So a volume that is granted to the token
+/// appears within this time.
 pub(crate) const AGE_MAX: Duration = Duration::from_secs(1);
-/// Limit of cached root directories of volumes and jobs. Beyond it all are dropped.
+/// Maximum number of cached root directories of volumes and jobs. When it is reached, all cached
+/// entries are dropped.
 const VOLUME_ROOTS_MAX: usize = 16_384;
 /// The times of all synthetic directories are in the first second of 2026.
 const SYNTHETIC_TIME: Time = Time(1_767_225_600_000_000_000);
@@ -33,7 +35,8 @@ struct SyntheticState {
     paths: HashMap<InodeId, String>,
     /// The root directories of volumes and jobs, by path.
     volume_roots: HashMap<String, InodeId>,
-    /// The synthetic parent of each of these root directories.
+    /// For the root directory of each cached volume or job: the synthetic directory that contains
+    /// it.
     parents: HashMap<InodeId, InodeId>,
 }
 
@@ -62,8 +65,8 @@ impl SyntheticDirs {
         let state =
             SyntheticState { rights: Arc::clone(&rights), fetched, paths, volume_roots, parents };
         let synthetic = Self(Mutex::new(state));
-        // All synthetic inodes are registered now, because the kernel may have them from an earlier
-        // process.
+        // All synthetic directories get their inode numbers now, not at their first look-up: the
+        // kernel may still use numbers that it got from the mount's previous server process.
         let mut paths = vec![String::new(), ".ebb".into(), JOBS_PATH.into()];
         while let Some(path) = paths.pop() {
             if is_synthetic_path(&rights, &path) {
@@ -84,8 +87,8 @@ impl SyntheticDirs {
         state.paths.get(&inode).filter(|_| state.rights.everywhere.is_none()).cloned()
     }
 
-    /// The inode of a synthetic directory. It is a hash of the path, so the next server uses the
-    /// same number.
+    /// Returns the inode number of the synthetic directory at `path`, and registers it. The number
+    /// is a hash of the path, so the mount's next server process uses the same number.
     fn inode_of(&self, path: &str) -> InodeId {
         let paths = &mut self.state().paths;
         let mut inode = match path {
@@ -98,8 +101,8 @@ impl SyntheticDirs {
         inode
     }
 
-    /// The root directory of the volume that contains a path, if it is cached, and the number of
-    /// names that lead to it.
+    /// Finds the volume that contains `path`. Returns the inode of the volume's root directory, and
+    /// the number of path components up to it. `None` if that inode isn't cached.
     pub(crate) fn volume_root_on(&self, path: &[Name]) -> Option<(InodeId, usize)> {
         let text = String::from_utf8(path.join(&b'/')).ok()?;
         let state = self.state();
@@ -107,7 +110,8 @@ impl SyntheticDirs {
         Some((*state.volume_roots.get(volume)?, volume.split('/').count()))
     }
 
-    /// The error for a change of a synthetic directory. `None` for all other changes.
+    /// The error for an operation that would change a synthetic directory, which is read-only.
+    /// `None` for all other operations.
     pub(crate) fn refusal(&self, op: &Op) -> Option<FsError> {
         let touches = op.touches();
         let dirs = touches.names().map(|place| place.dir).chain(touches.inode);
@@ -117,7 +121,7 @@ impl SyntheticDirs {
             _ => dirs.into_iter().find_map(|dir| self.path_of(dir)),
         }?;
         let rights = Arc::clone(&self.state().rights);
-        // EEXIST comes first, as in Linux: `mkdir -p` relies on it.
+        // As in Linux, EEXIST takes precedence over EACCES. `mkdir -p` relies on that.
         Some(match op {
             Op::Mkdir { name, .. }
                 if rights.names_in(&dir).iter().any(|n| n.as_bytes() == name) =>
@@ -148,7 +152,8 @@ impl Shared {
 
     /// The attributes of a synthetic directory.
     fn synthetic_dir(&self, synthetic: &SyntheticDirs, path: &str) -> Attr {
-        // `ebb job` tells the mounts of two clusters apart by this time.
+        // The directory's times encode the cluster's id, so that `ebb job` can tell the mounts of
+        // two clusters apart.
         let time = Time(SYNTHETIC_TIME.0 + (self.map.get().cluster.0 % 1_000_000_000) as i64);
         let blank = Attr::blank(synthetic.inode_of(path), FileKind::Directory);
         // An `nlink` of 1 tells `find` and `du` that the number of subdirectories is unknown.
@@ -221,7 +226,8 @@ impl Shared {
         if dir != JOBS_PATH && rights.volume_at(&path).is_none() {
             return Err(FsError::NotFound.into());
         }
-        // A volume's directory keeps its name, so its inode can be cached. A job's doesn't.
+        // The root directory of a volume never changes its name, so its cached inode can be used. A
+        // job's directory may disappear, so its path is resolved each time.
         let known = synthetic.state().volume_roots.get(&path).copied().filter(|_| dir != JOBS_PATH);
         if let Some(inode) = known
             && let Ok(QueryReply::Attr(attr)) = self.query_leader(Query::GetAttr(inode)).await
@@ -268,7 +274,8 @@ impl Shared {
                 Ok(attr) => {
                     entries.push(DirEntry { name: name.into(), attr, known: KnownPart::Attrs });
                 }
-                // The token may just have lost its last volume here.
+                // The token may just have lost its last volume below this directory. The rights are
+                // fetched again, to tell whether the directory itself is gone.
                 Err(ClientError::Fs(FsError::NotFound)) => {
                     if !is_synthetic_path(&*self.rights(synthetic, Duration::ZERO).await?, dir) {
                         return Err(FsError::Stale.into());

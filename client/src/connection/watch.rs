@@ -1,5 +1,5 @@
-//! The watch call: it renews a client's session and leases, and its reply brings recalls
-//! (docs/change/PROTOCOL.md, R52).
+//! The watch call, a long poll at the metadata leader. The call renews the client's session and
+//! leases, and its reply tells the client which leases are recalled (docs/change/PROTOCOL.md, R52).
 
 use crate::connection::cluster::Shared;
 use ebb_metaplane_protocol::lease::{LEASE, WatchReply};
@@ -10,13 +10,15 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// Pause after a call that returned no lease.
+/// Pause before the next watch call, if the last one has not renewed the lease.
 const PAUSE: Duration = Duration::from_millis(50);
-/// Pause after a refused handshake, which is expensive for the server.
+/// Pause after the server has refused the client's key or wire version. A handshake is expensive
+/// for the server, so it is not repeated quickly.
 const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 
-/// Keeps the leases until the client ends. One call is always waiting at the leader of each
-/// metadata shard. The leader replies when it recalls something, or after a while.
+/// Renews the session and the leases until the client ends. One watch call is always waiting at the
+/// leader of each metadata shard. The leader replies when it recalls a lease, or else after a
+/// while.
 pub(crate) async fn watch(shared: Weak<Shared>) {
     // The tasks for the other metadata shards. They are aborted when this function ends.
     let mut others = JoinSet::new();
@@ -30,7 +32,8 @@ pub(crate) async fn watch(shared: Weak<Shared>) {
         watched_shards = watched_shards.max(shards);
         let addresses = strong.meta.known_addresses();
         if addresses != saved {
-            // The journal gets the new addresses, so that the next server finds the current voters.
+            // Saves the metadata servers' new addresses in the journal, so that the mount's next
+            // server process can reach the current voters.
             strong.session.save(&strong.meta);
             saved = addresses;
         }
@@ -45,7 +48,8 @@ async fn watch_other(shared: Weak<Shared>, shard: u8) {
     let mut answered = Instant::now();
     loop {
         let Some(shared) = shared.upgrade() else { return };
-        // A new cluster may have fewer metadata shards.
+        // After a restart the cluster may have fewer metadata shards. The task of a missing shard
+        // only sleeps.
         let is_there = shard < shared.meta.shards();
         if !is_there || !once(&shared, shard, &mut answered).await {
             drop(shared);
@@ -54,20 +58,23 @@ async fn watch_other(shared: Weak<Shared>, shard: u8) {
     }
 }
 
-/// Makes one watch call. `answered` is the time of the last reply. `false`: the reply had no lease.
+/// Sends one watch call to a metadata shard, and handles its reply. `answered` is the time of the
+/// last reply, and is updated. Returns whether the lease was renewed.
 async fn once(shared: &Arc<Shared>, shard: u8, answered: &mut Instant) -> bool {
-    // The call confirms that entries were dropped, so it must wait until the kernel no longer uses
-    // them.
+    // The watch call confirms to the leader that recalled entries are no longer used. So it waits
+    // until those entries have expired in the kernel's cache, too.
     while let Some(end) = shared.leased.used_until() {
         tokio::time::sleep_until(end.into()).await;
     }
     let (session, epoch) = shared.session.current();
-    // The lease starts before the call is sent.
+    // The lease is counted from before the call is sent, so that it ends at the client no later
+    // than at the leader.
     let sent = Instant::now();
     let watch = shared.leased.watch(shard);
     let request = Request::Session(SessionCall::Watch(session, watch.clone()));
-    // A reply that takes longer than a lease is useless for the lease. But after a long time
-    // without a reply the timeout grows, so that a slow link still renews the session.
+    // A reply that takes longer than the lease can't renew the lease, so the timeout is usually one
+    // lease. After a long time without a reply the timeout is raised, so that the session is still
+    // renewed over a slow network.
     let third = shared.session.ttl() / 3;
     let timeout = if answered.elapsed() < third { LEASE } else { third };
     let answer = shared.meta.shard(shard).call(&request, timeout).await;

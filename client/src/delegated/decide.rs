@@ -16,38 +16,42 @@ const NAMES_MAX: usize = 1_000_000;
 /// Maximum number of inodes with cached attributes. At the limit, the attributes of closed files
 /// are dropped.
 const NODES_MAX: usize = 65_536;
-/// Maximum number of open files without a handle in one directory.
+/// Maximum number of files in one delegated directory that are open without a handle at the leader.
 const OPEN_MAX: usize = 64;
-/// Longer targets of symbolic links need a request.
+/// Maximum length of the target of a symbolic link that is created without a request. A link with a
+/// longer target needs a request.
 const TARGET_BYTES_MAX: usize = 1_024;
 
 /// The result of an attempt to make a change without a request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Decided {
-    /// The change is in the queue. These are the attributes of its inode.
+    /// The change was queued. The value has the attributes of the inode that was created, changed
+    /// or removed.
     Made(Attr),
-    /// Try again when the batch with this number has ended.
+    /// The change can't be queued yet. Try again when the batch with this number has its reply.
     After(u64),
     /// The change needs a request.
     Ask,
 }
 
-/// An inode to make.
+/// The description of an inode that is to be created in a delegated directory.
 #[derive(Clone, Copy, Debug)]
 pub struct New<'a> {
     /// A file, a directory or a symbolic link.
     pub kind: FileKind,
     /// Permission bits.
     pub mode: u32,
-    /// Owner.
+    /// The id of the user who owns the new inode.
     pub uid: u32,
-    /// Group.
+    /// The id of the new inode's group.
     pub gid: u32,
-    /// As in [`Act::Make`].
+    /// The content of a small file, or the target of a symbolic link. `None` for a directory, and
+    /// for a file that gets its content later.
     pub inline_data: Option<&'a [u8]>,
 }
 
-/// Whether this may be a name below the root. S3 keys are UTF-8.
+/// Whether `name` is a valid name for a directory entry. It must be UTF-8, because it becomes part
+/// of an S3 key.
 fn is_name(name: &[u8]) -> bool {
     !matches!(name, b"" | b"." | b"..")
         && name.len() <= NAME_BYTES_MAX
@@ -55,7 +59,8 @@ fn is_name(name: &[u8]) -> bool {
         && str::from_utf8(name).is_ok()
 }
 
-/// The ctime after a change at `at`. It always rises, as in the state machine.
+/// The new ctime of an inode after a change at the time `at`. The result is always later than the
+/// old `ctime`, by the same rule as at the leader.
 fn later(ctime: Time, at: Time) -> Time {
     at.max(Time(ctime.0.saturating_add(1)))
 }
@@ -99,7 +104,8 @@ impl New<'_> {
 }
 
 impl DelegatedDir {
-    /// Updates the attributes after a change of the names. Returns the new mtime.
+    /// Updates the directory's times and link count after an entry was added or removed. `subdirs`
+    /// is the change in the number of subdirectories. Returns the new mtime.
     fn touch(&mut self, at: Time, subdirs: i32) -> Time {
         let attr = &mut self.attr;
         attr.ctime = later(attr.ctime, at);
@@ -110,7 +116,8 @@ impl DelegatedDir {
 }
 
 impl<O: Observer> Delegated<O> {
-    /// The client's time of day, as far as the leader's clock may show it now.
+    /// The timestamp for a queued change: the client's wall-clock time, clamped to the range that
+    /// the leader's clock can have now.
     fn time(&self, now: Now) -> Time {
         let Some((leader, sent, received)) = self.clock else { return now.day };
         let since = |then| now.instant.saturating_duration_since(then).as_nanos() as i64;
@@ -122,11 +129,13 @@ impl<O: Observer> Delegated<O> {
         self.held.len() < HELD_MAX && self.names < NAMES_MAX
     }
 
-    /// Why no change can be queued in a directory now. `None`: a change can be queued.
+    /// Checks whether a change can be queued in `dir` now. If not, returns what the caller must do
+    /// instead: wait, or send a request.
     fn obstacle(&self, dir: InodeId) -> Option<Decided> {
         match (self.held.get(&dir), self.wanting) {
             (None | Some(DelegatedDir { is_closing: true, .. }), _) => Some(Decided::Ask),
-            // The reply may bring the directory's listing again, which would lack the change.
+            // A request for delegations is in flight. Its reply may bring this directory's listing
+            // again, which would lack a change that is queued now. So the change waits.
             (_, Some(batch)) => Some(Decided::After(batch)),
             _ => self.queue.is_full().then(|| Decided::After(self.queue.ended() + 1)),
         }
@@ -134,7 +143,8 @@ impl<O: Observer> Delegated<O> {
 
     fn queue_change(&mut self, change: Change, now: Instant) {
         self.removing = matches!(change.act, Act::Remove { .. }).then_some((change.dir, now));
-        // A program that works through a tree comes back to the directories above.
+        // Marks the delegated ancestors as used, too, so that they aren't returned as idle: a
+        // program that works through a tree comes back to them.
         let mut next = Some(change.dir);
         while let Some(held) = next.and_then(|dir| self.held.get_mut(&dir)) {
             held.used = now;
@@ -144,7 +154,8 @@ impl<O: Observer> Delegated<O> {
         self.push(change);
     }
 
-    /// Makes a file, a directory or a symbolic link.
+    /// Tries to create a file, a directory or a symbolic link in a delegated directory, without a
+    /// request.
     pub fn make(&mut self, dir: InodeId, name: &[u8], new: New<'_>, now: Now) -> Decided {
         if let Some(obstacle) = self.obstacle(dir) {
             return obstacle;
@@ -173,9 +184,9 @@ impl<O: Observer> Delegated<O> {
         let (attr, at) = (new.attr(inode, &held.attr, time), held.touch(time, is_dir.into()));
         let awaits_inline_data = kind == FileKind::File && new.inline_data.is_none();
         held.names.insert(name.to_vec(), Some(inode));
-        // The leader compares a directory with the bucket whenever a batch creates a name in it.
-        // But a batch doesn't wait for S3. So a create only extends a recent comparison, which a
-        // request has started.
+        // The leader compares a directory with the S3 bucket whenever a batch creates a name in it,
+        // but the batch's reply doesn't wait for that. So a create only prolongs the validity of a
+        // recent comparison; it can't make an old comparison valid again.
         if now.instant < held.compared.max(held.looked_up) + KNOWN_MAX {
             held.compared = held.compared.max(now.instant);
         }
@@ -227,8 +238,9 @@ impl<O: Observer> Delegated<O> {
         self.nodes.get(&file).is_some_and(|node| node.awaits_inline_data)
     }
 
-    /// Gives a file that [`Self::awaits_inline_data`] its attributes, and its inline data of at
-    /// most [`InlineData::BYTES_MAX`]. If `inline_data` returns `None`, the file goes on waiting.
+    /// Queues the attributes and the content of a new file that [`Self::awaits_inline_data`]. The
+    /// content has at most [`InlineData::BYTES_MAX`] bytes. If `inline_data` returns `None`, only
+    /// the attributes are queued, and the file can still get its content later.
     pub fn fill(
         &mut self,
         file: InodeId,
@@ -263,7 +275,8 @@ impl<O: Observer> Delegated<O> {
         (attr.mode, attr.uid, attr.gid) = (stat.mode, stat.uid, stat.gid);
         (attr.atime, attr.mtime, attr.dirty) = (stat.atime, stat.mtime, true);
         attr.is_implied = false;
-        // A program may have read the ctime of a file that it closes without a change.
+        // The ctime stays if a new file is closed empty and unchanged, because a program may have
+        // read that ctime already.
         if inline_data.as_ref().is_none_or(|inline_data| !inline_data.0.is_empty())
             || stat.ctime > attr.ctime
         {
@@ -280,8 +293,9 @@ impl<O: Observer> Delegated<O> {
         Decided::Made(attr)
     }
 
-    /// Removes an empty directory, or with `!is_dir` any other inode. `is_open` says whether this
-    /// client has a file open.
+    /// Tries to remove an entry of a delegated directory without a request: an empty directory if
+    /// `is_dir`, otherwise any other inode. `is_open` says whether this client has an inode open;
+    /// removing an open file needs a request.
     pub fn remove(
         &mut self,
         dir: InodeId,

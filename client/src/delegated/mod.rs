@@ -1,8 +1,9 @@
 //! The client's part of delegations (docs/change/PROTOCOL.md, R49 and R143). No I/O and no clock.
 //!
-//! The holder of a delegation knows all names in the directory. It makes, changes and removes them
-//! without a request (`decide`), and its changes leave in batches (`queue`). `policy` says when it
-//! asks for a directory, and when it returns one.
+//! A *delegation* lets one client change a directory without asking the leader. The holder knows
+//! all names in the directory. It creates, changes and removes them locally (`decide`), and sends
+//! the changes in batches (`queue`). `policy` says when the client asks for a delegation, and when
+//! it returns one.
 //!
 //! The caller has three duties. It sends each request after the queued batches, and announces each
 //! request that changes something with [`Delegated::begin_request`]. It drops from its cache
@@ -35,21 +36,21 @@ use std::time::{Duration, Instant};
 /// How long a listing, the absence of a name and the attributes of a file stay valid. Other tools
 /// may change the bucket, and the leader checks the bucket only when it gets a request.
 const KNOWN_MAX: Duration = Duration::from_secs(1);
-/// How long the kernel may cache names and attributes of a delegated directory.
+/// How long the kernel may cache the names and attributes that come from a delegated directory.
 pub const KERNEL_CACHE_TTL: Duration = Duration::from_millis(60);
 
-/// A moment on both clocks of the client.
+/// The current time on both clocks of the client: the monotonic clock and the wall clock.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
     /// The monotonic clock.
     pub instant: Instant,
-    /// The time of day.
+    /// The wall-clock time.
     pub day: Time,
 }
 
-/// Is told of each change before the change is added to its batch.
+/// A hook that is called for each queued change, just before the change is added to its batch.
 pub trait Observer {
-    /// `batch` doesn't have the change yet.
+    /// Called with a change that is about to be added to `batch`.
     fn queued(&mut self, batch: &Batch, change: &Change);
 }
 
@@ -57,7 +58,8 @@ impl Observer for () {
     fn queued(&mut self, _: &Batch, _: &Change) {}
 }
 
-/// An inode whose only name is in a delegated directory, and which no request has touched.
+/// The cached attributes of an inode whose only name is in a delegated directory. The entry is
+/// dropped when a request touches the inode.
 #[derive(Debug)]
 struct CachedInode {
     dir: InodeId,
@@ -65,7 +67,8 @@ struct CachedInode {
     known: KnownPart,
     /// When the inode was listed or created.
     since: Instant,
-    /// The inode is an open file that was created without inline data.
+    /// Whether the inode is a new file that is still open, and whose content has not been queued as
+    /// inline data yet.
     awaits_inline_data: bool,
 }
 
@@ -73,29 +76,34 @@ struct CachedInode {
 #[derive(Debug)]
 struct DelegatedDir {
     attr: Attr,
-    /// Whether `attr` is certain. After a request in the directory, only the leader knows its times
-    /// and its link count.
+    /// Whether `attr` is known to be current. After a change in the directory was sent as a
+    /// request, only the leader knows the directory's times and link count.
     is_exact: bool,
-    /// All names that may exist. If a name has no cached inode, only the leader knows more about
-    /// it.
+    /// All names that may exist in the directory, each with its inode. `None`: only the leader
+    /// knows whether the name exists, and what it points to.
     names: BTreeMap<Name, Option<InodeId>>,
-    /// Files that were made here and are open, perhaps without a handle in the log.
+    /// The files that were created in this directory without a request and are still open, with
+    /// their names. They may have no handle at the leader yet.
     open: BTreeMap<InodeId, Name>,
-    /// How many bytes a key below the directory may add to the directory's prefix.
+    /// Maximum number of bytes that a path below this directory may add to the directory's S3 key
+    /// prefix.
     key_headroom: usize,
     listed: Instant,
-    /// When the client last asked for its listing.
+    /// When the client last asked the leader for this directory's listing.
     asked: Instant,
-    /// When the leader last had a reason to compare all its names with the bucket.
+    /// When the leader was last prompted to compare all names of this directory with the S3 bucket.
     compared: Instant,
     /// When the leader last compared a single name of the directory with the bucket.
     looked_up: Instant,
     used: Instant,
-    /// Until then the kernel may use its cached names and attributes of the directory.
+    /// Until this time the kernel may use names and attributes that it has cached from this
+    /// directory. The delegation is not returned earlier.
     kernel_cached_until: Instant,
-    /// The number of subdirectories that the program is expected to remove next.
+    /// The number of this directory's subdirectories that a recursive removal is expected to reach
+    /// next. Their delegations are requested in advance.
     expected_removals: usize,
-    /// The directory accepts no more changes, and is about to be returned.
+    /// Whether the delegation is about to be returned. The directory then accepts no more queued
+    /// changes.
     is_closing: bool,
 }
 
@@ -105,16 +113,18 @@ struct DelegatedDir {
 struct ShardState {
     shard: u8,
     numbers: Numbers,
-    /// The number after the last used one.
+    /// The lowest inode number that this client has not yet used for a new inode.
     next: u64,
-    /// The log may have delegations of the session.
+    /// Whether the metadata log may still record delegations of this session, which must then be
+    /// returned.
     may_hold: bool,
     /// The leader has recalled all delegations. The client must return them before it asks for
     /// more.
     is_recalled: bool,
 }
 
-/// A change that was sent as a request.
+/// A change that was sent as a request instead of being queued, with the names and the inode that
+/// it affects.
 #[derive(Debug)]
 struct Request {
     places: Vec<(InodeId, Name)>,
@@ -126,9 +136,9 @@ struct Request {
 /// A client's delegated directories, and its queue of changes in them.
 #[derive(Debug)]
 pub struct Delegated<O = ()> {
-    /// The batches.
+    /// The batches of changes that the leader has not confirmed yet.
     pub queue: Queue,
-    /// See [`Observer`].
+    /// The hook that is called for each queued change.
     pub observer: O,
     session: SessionId,
     shards: u8,
@@ -137,23 +147,26 @@ pub struct Delegated<O = ()> {
     /// Number of names in all delegated directories.
     names: usize,
     shard_state: ShardState,
-    /// Requests in flight, and ended requests whose effect may be missing from a listing in flight.
+    /// This client's changes that are in flight as requests, by number. A finished request stays
+    /// while a listing is in flight, because that listing may lack its effect.
     requests: BTreeMap<u64, Request>,
     last_request: u64,
-    /// The batch that asks for delegations, until it has ended.
+    /// The number of the batch that asks the leader for delegations, until that batch has its
+    /// reply.
     wanting: Option<u64>,
-    /// A return is waiting for the end of the `wanting` batch. Until the return is queued, no other
-    /// batch may ask for delegations.
+    /// Whether the return of a delegation waits for the reply to the batch that asks for
+    /// delegations. Until the return is queued, no other batch may ask for delegations.
     is_return_due: bool,
     /// For each directory that isn't delegated: the number of consecutive changes there, and the
     /// time of the last one.
     streaks: HashMap<InodeId, (u32, Instant)>,
-    /// The directory and the time of the last change, if it was a removal.
+    /// The directory and the time of the last queued change, if that change was a removal. Used to
+    /// recognise `rm -r`.
     removing: Option<(InodeId, Instant)>,
-    /// The time of the last change or new delegation, and the time up to which waits were already
-    /// subtracted from idle times.
+    /// Two times for the idle timer of delegations: when the client last queued a change or got a
+    /// delegation, and up to when waits for the leader were already excluded from idle time.
     worked: Option<(Instant, Instant)>,
-    /// When a request was last seen in flight.
+    /// When the client last saw that one of its changes was in flight as a request.
     requested: Option<Instant>,
     /// A reading of the leader's clock, and the two local instants between which it was taken.
     clock: Option<(Time, Instant, Instant)>,
@@ -162,7 +175,7 @@ pub struct Delegated<O = ()> {
 }
 
 impl<O: Observer> Delegated<O> {
-    /// A client without a session.
+    /// Creates the state of a client that has no session and no delegations yet.
     pub fn new(queue: Queue, observer: O) -> Self {
         Self {
             queue,
@@ -224,19 +237,22 @@ impl<O: Observer> Delegated<O> {
         self.queue.push(self.session, shard, change, |batch, new| self.observer.queued(batch, new));
     }
 
-    /// The attributes of an inode. `None`: they are not known here.
+    /// The attributes of a delegated directory, or of an inode in one. `None`: they are unknown or
+    /// too old, so the leader must be asked.
     pub fn attr(&self, inode: InodeId, now: Instant) -> Option<&Attr> {
         if let Some(held) = self.held.get(&inode) {
             return held.is_exact.then_some(&held.attr);
         }
         let node = self.nodes.get(&inode)?;
-        // Other clients may change a subdirectory that isn't held.
+        // A subdirectory that isn't delegated itself may be changed by other clients, so its cached
+        // attributes are not used.
         let is_exact = node.known == KnownPart::Attrs && node.attr.kind != FileKind::Directory;
         (is_exact && (node.awaits_inline_data || now < node.since + KNOWN_MAX))
             .then_some(&node.attr)
     }
 
-    /// The inode of a name, or `Some(None)` if the name doesn't exist. `None`: not known here.
+    /// Looks up a name in a delegated directory. `Some(None)`: the name doesn't exist. `None`: the
+    /// client doesn't know, so the leader must be asked.
     pub fn entry(&self, dir: InodeId, name: &[u8], now: Instant) -> Option<Option<InodeId>> {
         let held = self.held.get(&dir)?;
         match held.names.get(name) {
@@ -261,17 +277,20 @@ impl<O: Observer> Delegated<O> {
         }
     }
 
-    /// The inode that a name had when it was last known here.
+    /// The inode that a name in a delegated directory last pointed to, even if that knowledge is
+    /// too old to answer a look-up.
     pub fn remembers(&self, place: Place<'_>) -> Option<InodeId> {
         *self.held.get(&place.dir)?.names.get(place.name)?
     }
 
-    /// The batch in flight that asks for delegations. No directory is returned before its end.
+    /// The number of the unanswered batch that asks the leader for delegations, if any. No
+    /// delegation is returned before that batch has its reply.
     pub fn wanting(&self) -> Option<u64> {
         self.wanting
     }
 
-    /// At most `limit` entries after a name, and whether they are the last.
+    /// Lists a delegated directory: at most `limit` entries after the name `after`, and whether
+    /// they are the last entries. `None`: the leader must be asked.
     pub fn page(
         &self,
         dir: InodeId,
@@ -302,10 +321,10 @@ impl<O: Observer> Delegated<O> {
         held.map(|held| held.kernel_cached_until = now + KERNEL_CACHE_TTL).is_some()
     }
 
-    /// Announces a change that is sent as a request. Returns the request's number, for
+    /// Announces a change that is sent as a request instead of being queued. Returns a number for
     /// [`Self::end_request`], and the open files that must get handles before the request is sent.
-    /// `ends` is an inode that must not be delegated for the request, such as the directory that it
-    /// removes, if the cache knows the inode.
+    /// `ends` is an inode whose delegation must be returned first, such as the directory that the
+    /// request removes, if the cache knows that inode.
     pub fn begin_request(
         &mut self,
         touches: &Touches<'_>,
@@ -319,7 +338,8 @@ impl<O: Observer> Delegated<O> {
         let mut open = Vec::new();
         for (dir, name) in &places {
             let files = self.held.get(dir).into_iter().flat_map(|held| &held.open);
-            // The state machine may have given a conflict name to any of the open files.
+            // The leader may have renamed any of the open files to a `.conflict-` name. So a
+            // request for such a name may affect all of them, and all get handles.
             let is_conflict = str::from_utf8(name).is_ok_and(|name| name.contains(".conflict-"));
             open.extend(
                 files.filter(|(_, called)| is_conflict || *called == name).map(|(file, _)| *file),
@@ -353,16 +373,17 @@ impl<O: Observer> Delegated<O> {
         }
         request.inode.into_iter().for_each(|inode| self.forget(inode));
         if request.is_rename {
-            // A rename may move any delegated directory whose own name isn't known here.
+            // A rename may move a delegated directory whose parent isn't delegated, without this
+            // client noticing. So the attributes of those directories count as uncertain.
             for (dir, held) in &mut self.held {
                 held.is_exact &= self.nodes.contains_key(dir);
             }
         }
     }
 
-    /// Forgets an inode, so that only the leader decides about it. From now on a file gets no
-    /// inline data. A directory gets no queued changes, because the group id of a new inode may
-    /// depend on the directory's attributes.
+    /// Drops the cached state of an inode, so that its further changes go to the leader as
+    /// requests. A file can no longer get inline data. A directory takes no more queued changes,
+    /// because the group id of a new inode may depend on the directory's attributes.
     pub fn forget(&mut self, inode: InodeId) {
         self.nodes.remove(&inode);
         if let Some(held) = self.held.get_mut(&inode) {
@@ -370,7 +391,8 @@ impl<O: Observer> Delegated<O> {
         }
     }
 
-    /// Takes the attributes of a directory from the cache, if a request has changed them.
+    /// Refreshes the attributes of a delegated directory from the metadata cache (`cached`), if an
+    /// earlier request has made the delegation's own copy uncertain.
     pub fn learn(&mut self, dir: InodeId, cached: impl FnOnce() -> Option<Attr>) {
         let Some(held) = self.held.get_mut(&dir).filter(|h| !h.is_exact && !h.is_closing) else {
             return;
@@ -381,7 +403,8 @@ impl<O: Observer> Delegated<O> {
         }
     }
 
-    /// Notes that a file that was made in `dir` has a handle in the log, or is closed.
+    /// Records that a file that was created in the delegated directory `dir` has got a handle, or
+    /// was closed. The file then no longer delays the return of the delegation.
     pub fn needs_no_handle(&mut self, dir: InodeId, file: InodeId) {
         self.held.get_mut(&dir).and_then(|held| held.open.remove(&file));
     }

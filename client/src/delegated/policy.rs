@@ -13,17 +13,19 @@ use std::time::{Duration, Instant};
 
 /// A delegation is returned after this time without a change.
 pub const IDLE: Duration = Duration::from_millis(250);
-/// Up to this much waiting for a server, or for the bytes of a new file, doesn't count as idle
-/// time.
+/// Maximum time spent waiting for a server, or for the bytes of a new file, that is not counted as
+/// idle time of a delegation.
 pub const WAIT_MAX: Duration = Duration::from_secs(3);
 /// A client asks for a delegation after this many consecutive changes in a directory, and again
 /// each time their number has doubled.
 const STREAK_MIN: u32 = 4;
-/// From this many consecutive changes on, the client asks at each multiple of this number.
+/// Once a directory has had this many consecutive changes, the client asks for its delegation again
+/// at each multiple of this number.
 const STREAK_LONG: u32 = 256;
-/// For each consecutive change, the client accepts this many more names in the directory's listing.
+/// For each consecutive change in a directory, the client accepts a delegation whose listing has
+/// this many more names. So a large directory is delegated only after many changes.
 const NAMES_PER_CHANGE: u32 = 64;
-/// Maximum number of directories whose changes are counted.
+/// Maximum number of directories for which consecutive changes are counted.
 const STREAKS_MAX: usize = 4_096;
 
 impl DelegatedDir {
@@ -47,8 +49,9 @@ impl DelegatedDir {
 }
 
 impl<O: Observer> Delegated<O> {
-    /// Counts a change of names that is about to be made. Returns a batch to wait for, which may
-    /// bring the directory's delegation.
+    /// Counts a change of names in `dir` that is about to be made, and asks for the directory's
+    /// delegation if there were enough changes. Returns the number of the batch to wait for, whose
+    /// reply may bring the delegation.
     pub fn before_change(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
         if self.holds(dir) {
             return self.before_lookup(dir, now);
@@ -70,7 +73,8 @@ impl<O: Observer> Delegated<O> {
     }
 
     fn streak(&self, dir: InodeId) -> u32 {
-        // The changes in a delegated directory also count for its subdirectories.
+        // A subdirectory of a delegated directory starts just below the threshold, so that its
+        // first change asks for its delegation.
         let inherited = if self.nodes.contains_key(&dir) { STREAK_MIN - 1 } else { 0 };
         self.streaks.get(&dir).map_or(inherited, |(streak, _)| *streak)
     }
@@ -82,16 +86,16 @@ impl<O: Observer> Delegated<O> {
         self.streaks.insert(dir, (streak, now));
     }
 
-    /// Notes a directory that a request has created. The new directory inherits its parent's count
-    /// of changes.
+    /// Records that `dir` was created in `parent` by a request. The new directory inherits its
+    /// parent's count of consecutive changes, so that it is delegated sooner.
     pub fn made_by_request(&mut self, parent: InodeId, dir: InodeId, now: Instant) {
         let streak = if self.holds(parent) { STREAK_MIN } else { self.streak(parent) };
         self.set_streak(dir, streak.min(STREAK_MIN - 1), now);
     }
 
-    /// Must be called before a listing, and before a lookup in a delegated directory. While a
-    /// program is removing a tree, returns a batch to wait for, which asks for the directories that
-    /// the program will need next.
+    /// Asks in advance for the delegations that a recursive removal will need next, if a program is
+    /// removing a tree. Returns the number of the batch to wait for. Must be called before a
+    /// listing, and before a lookup in a delegated directory.
     pub fn before_lookup(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
         let (last, _) = self.removing.filter(|(_, at)| now < *at + IDLE)?;
         let Some(held) = self.held.get_mut(&dir) else {
@@ -144,8 +148,8 @@ impl<O: Observer> Delegated<O> {
         self.wanting
     }
 
-    /// Ends the batch that was taken from the queue and first sent at `sent`. If the batch got no
-    /// reply, all delegations end.
+    /// Handles the reply to the batch in flight, which was first sent at `sent`. If `reply` is
+    /// `None`, the batch is lost, and the client gives up all delegations.
     pub fn ended(&mut self, batch: &Batch, reply: Option<Batched>, sent: Instant, now: Instant) {
         self.discount_wait(now);
         self.queue.end();
@@ -197,7 +201,8 @@ impl<O: Observer> Delegated<O> {
         }
         for entry in entries {
             let (attr, known) = (entry.attr, entry.known);
-            // Other clients reach a file through its other names.
+            // A file with several hard links is not cached, because other clients can change it
+            // through its other names.
             let is_covered = attr.nlink == 1 || attr.kind == FileKind::Directory;
             held.names.insert(entry.name, is_covered.then_some(attr.inode));
             if is_covered {
@@ -223,11 +228,12 @@ impl<O: Observer> Delegated<O> {
         Some(held)
     }
 
-    /// Handles the recall of a directory, or of [`ALL`] in a metadata shard. The caller must call
-    /// [`Self::tend`] afterwards.
+    /// Handles the leader's recall of the delegation of `dir`, or with [`ALL`] of all delegations
+    /// in the metadata shard. The caller must call [`Self::tend`] afterwards.
     pub fn recall(&mut self, shard: u8, dir: InodeId) {
         if !self.enter(shard) {
-            // An earlier process may have had delegations there.
+            // This client has no delegations in that metadata shard, but the mount's previous
+            // server process may have had some. All are returned.
             self.push_in(shard, Change::returns(ALL));
         } else if dir == ALL {
             (self.shard_state.may_hold, self.shard_state.is_recalled) = (true, true);
@@ -235,7 +241,9 @@ impl<O: Observer> Delegated<O> {
         } else if let Some(held) = self.held.get_mut(&dir) {
             held.is_closing = true;
         } else if self.wanting.is_none() {
-            // If this recall has overtaken the delegation itself, the leader will repeat it.
+            // The client doesn't hold the directory, so it confirms the return at once. While a
+            // request for delegations is in flight, the recall may have overtaken its reply; then
+            // it is ignored, and the leader repeats it.
             self.push(Change::returns(dir));
         }
     }
@@ -245,7 +253,8 @@ impl<O: Observer> Delegated<O> {
         self.held.values().any(|held| held.is_closing)
     }
 
-    /// Returns all delegations, because changes were lost. Only the leader knows what exists.
+    /// Starts to return all delegations, and drops their cached attributes. Queued changes were
+    /// lost, so only the leader knows what exists.
     fn give_up(&mut self) {
         self.recall(self.shard_state.shard, ALL);
         self.nodes.clear();
@@ -263,13 +272,14 @@ impl<O: Observer> Delegated<O> {
         }
     }
 
-    /// Whether [`Self::tend`] has work to do, now or later.
+    /// Whether [`Self::tend`] must still be called: the client may have delegations to return, or
+    /// counts of changes to expire.
     pub fn needs_tending(&self) -> bool {
         !self.streaks.is_empty() || self.shard_state.may_hold
     }
 
-    /// If the client is waiting, subtracts the time since the last call from the directories' idle
-    /// times.
+    /// While the client waits for the leader or for a new file's bytes, its delegations must not
+    /// become idle. This subtracts the time since the previous call from their idle times.
     fn discount_wait(&mut self, now: Instant) {
         let Some((worked, accounted)) = &mut self.worked else { return };
         let end = now.min(*worked + WAIT_MAX);
@@ -294,9 +304,9 @@ impl<O: Observer> Delegated<O> {
         self.streaks.retain(|_, (_, last)| now < *last + limit(*last));
     }
 
-    /// Gives back the delegations that are recalled or idle. A directory with open files has to
-    /// wait until these have handles ([`Self::needs_no_handle`]). The result lists each such file
-    /// after its directory.
+    /// Returns the recalled and the idle delegations to the leader. A directory with open files
+    /// must wait until those files have handles ([`Self::needs_no_handle`]). The result lists these
+    /// files, as pairs of directory and file.
     pub fn tend(&mut self, now: Instant) -> Vec<(InodeId, InodeId)> {
         self.discount_wait(now);
         self.end_streaks(now);

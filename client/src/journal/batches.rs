@@ -1,5 +1,6 @@
-//! The queue's copy in the journal (docs/change/PROTOCOL.md, R132). A batch has one record, and an
-//! extent to which its changes are appended. The next server sends the batch again.
+//! The journal's copy of the queued changes (docs/change/PROTOCOL.md, R132). Each batch has one
+//! journal record, and an extent (a data area) to which its changes are appended. If this process
+//! dies, the mount's next server process sends the batch again.
 
 use crate::journal::call::SystemCall;
 use crate::journal::file::{EXTENT_BYTES, Entry, Extent, Journal};
@@ -11,7 +12,7 @@ use std::sync::Arc;
 
 const _: () = assert!(BYTES_MAX <= EXTENT_BYTES);
 
-/// A batch in the journal.
+/// The journal's copy of one batch of queued changes.
 #[derive(Debug)]
 pub(crate) struct BatchCopy {
     pub(crate) saved: SavedBatch,
@@ -47,7 +48,8 @@ impl BatchCopy {
         call.keep_batch(Arc::clone(&self.place));
     }
 
-    /// The batch, and the system calls that have made or removed its inodes.
+    /// Reads the batch back from the journal. Also returns, for each name that the batch creates or
+    /// removes, the id of the system call and the inode.
     pub(crate) fn read(&self) -> io::Result<(Batch, Vec<(u64, InodeId)>)> {
         let SavedBatch { session, shard, number, len, .. } = self.saved;
         let (mut batch, mut calls) =

@@ -1,5 +1,6 @@
-//! The system call that a task works for (docs/change/PROTOCOL.md, R131 and R133). A mount has one
-//! for each request of the kernel. Other users of the library have none.
+//! Tracks the system call on whose behalf a task runs (docs/change/PROTOCOL.md, R131 and R133). A
+//! mount creates a [`SystemCall`] for each request of the kernel. Other users of the library create
+//! none.
 //!
 //! A [`SystemCall`] makes each effect happen at most once. No effect begins after an interrupt has
 //! ended the call. No effect is repeated when the kernel sends the call again to the next server.
@@ -18,7 +19,8 @@ tokio::task_local! {
     static CURRENT: Arc<SystemCall>;
 }
 
-/// A system call. It must live until its reply was sent.
+/// One system call that a mount is serving. Tracks whether the call was interrupted, and whether it
+/// has had an effect. Must live until the reply was sent to the kernel.
 #[derive(Debug)]
 pub struct SystemCall {
     id: u64,
@@ -30,38 +32,43 @@ pub struct SystemCall {
 #[derive(Debug, Default)]
 struct CallState {
     is_interrupted: bool,
-    /// An effect has begun, here or in an earlier process.
+    /// Whether the call may have changed something already, in this process or in the mount's
+    /// previous server process.
     has_effect: bool,
-    /// The metadata plane remembers the replies to these changes while the tickets exist.
+    /// The sequence numbers of the changes that this call has sent. The metadata plane remembers
+    /// their replies as long as these tickets exist.
     tickets: Vec<Ticket>,
     /// The journal keeps the batch with this call's queued change while this reference exists.
     batch: Option<Arc<(Entry, Extent)>>,
     earlier: PriorEffects,
 }
 
-/// What an earlier process has done for a call.
+/// The effects that the mount's previous server process had already carried out for a system call
+/// that the kernel now repeats.
 #[derive(Debug, Default)]
 pub(crate) struct PriorEffects {
-    /// The changes that were made, each with its ticket. `None`: the session has expired, and the
-    /// result is unknown.
+    /// The changes that were already made for the call, each with the ticket of its sequence
+    /// number. A ticket of `None`: the session has expired, so the change's result is unknown.
     pub(crate) changes: Vec<(Effect, Option<Ticket>)>,
-    /// The number of the file that the call opened, and whether the call created it.
+    /// The handle number of the file that the call has already opened, and whether the call created
+    /// the file.
     pub(crate) file: Option<(u64, bool)>,
-    /// The offset at which the call's data was written.
+    /// The file offset at which the previous process has already written the call's data.
     pub(crate) written: Option<u64>,
-    /// The inode that the call made or removed with a queued change.
+    /// The inode that the call has already created or removed, with a change that was queued in a
+    /// delegated directory.
     pub(crate) queued: Option<InodeId>,
 }
 
 impl SystemCall {
-    /// If the kernel repeats a call for the next server, `id` is the same, and `is_repeated` is
-    /// true.
+    /// Creates the state of a system call. If the kernel repeats a call after the mount's server
+    /// has died, `id` must be the same as before, and `is_repeated` true.
     pub fn new(id: u64, is_repeated: bool) -> Arc<Self> {
         let state = Mutex::new(CallState { has_effect: is_repeated, ..CallState::default() });
         Arc::new(Self { id, is_repeated, state, interrupted: Notify::new() })
     }
 
-    /// Runs `work` for this call.
+    /// Runs `work` with this system call as the task's current call.
     pub fn run<F: Future>(self: Arc<Self>, work: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, work)
     }
@@ -71,9 +78,9 @@ impl SystemCall {
         CURRENT.sync_scope(self, work)
     }
 
-    /// Interrupts the call's waits. `true`: the call has had no effect, and will have none.
-    /// `false`: a change is under way. The work then ends with the change's result, or with
-    /// [`ClientError::Interrupted`] if the change could be cancelled.
+    /// Interrupts the call's waits. Returns `true` if the call has had no effect, and will have
+    /// none. Returns `false` if a change is under way: the call then ends with the change's result,
+    /// or with [`ClientError::Interrupted`] if the change could be cancelled.
     pub fn interrupt(&self) -> bool {
         let mut state = self.state();
         state.is_interrupted = true;
@@ -81,7 +88,7 @@ impl SystemCall {
         !state.has_effect
     }
 
-    /// Returns after [`Self::interrupt`].
+    /// Waits until [`Self::interrupt`] has been called.
     pub async fn interrupted(&self) {
         let notified = self.interrupted.notified();
         if !self.state().is_interrupted {
@@ -101,7 +108,8 @@ impl SystemCall {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads or changes what an earlier process has done.
+    /// Gives `with` access to the effects that the mount's previous server process had already
+    /// carried out for this call.
     pub(crate) fn prior_effects<T>(&self, with: impl FnOnce(&mut PriorEffects) -> T) -> T {
         with(&mut self.state().earlier)
     }
@@ -110,13 +118,15 @@ impl SystemCall {
         self.state().batch = Some(batch);
     }
 
-    /// Keeps a ticket until the call has its reply.
+    /// Keeps the sequence number of a change in use until this system call has its reply, so that
+    /// the change can be recognised if the call is repeated.
     pub(crate) fn keep(&self, ticket: Ticket) {
         self.state().tickets.push(ticket);
     }
 }
 
-/// Must come before each effect that the caller could notice. Fails after an interrupt.
+/// Marks the current system call as having an effect. Must be called before each change that the
+/// calling program could notice. Fails if the call was already interrupted.
 pub(crate) fn begin_effect() -> Result<()> {
     let begin = |call: &Arc<SystemCall>| {
         let mut state = call.state();
@@ -126,18 +136,20 @@ pub(crate) fn begin_effect() -> Result<()> {
     CURRENT.try_with(begin).unwrap_or(Ok(()))
 }
 
-/// The offset at which an earlier process has written this call's data.
+/// The file offset at which the mount's previous server process has already written the current
+/// system call's data. `None` if the data was not written yet.
 pub(crate) fn replayed_write_offset() -> Option<u64> {
     CURRENT.try_with(|call| call.prior_effects(|earlier| earlier.written)).ok()?
 }
 
-/// The inode that an earlier process has made or removed for this call, without a request.
+/// The inode that the mount's previous server process has already created or removed for the
+/// current system call, with a queued change.
 pub(crate) fn replayed_inode() -> Option<InodeId> {
     CURRENT.try_with(|call| call.prior_effects(|earlier| earlier.queued)).ok()?
 }
 
-/// Waits for `work`, which precedes the call's change. An interrupt ends the wait, unless the call
-/// is a repeated one.
+/// Runs `work`, a wait that comes before the system call's change. An interrupt ends the wait,
+/// unless the kernel is repeating the call, whose change may then exist already.
 pub(crate) async fn unless_interrupted<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let Some(call) = SystemCall::current().filter(|call| !call.is_repeated) else {
         return work.await;
@@ -168,8 +180,8 @@ pub(crate) async fn unless_aborted<T>(work: impl Future<Output = Result<T>>) -> 
     }
 }
 
-/// The kind of effect that an operation has for its system call. `None`: the operation may safely
-/// be repeated, or it commits the work of earlier calls.
+/// Classifies what `op` changes for its system call: names, the size, or attributes. `None`: the
+/// operation may safely be repeated, or it only commits the work of earlier calls.
 pub(crate) fn effect_of(op: &Op) -> Option<Effect> {
     let touches = op.touches();
     match op {

@@ -1,9 +1,10 @@
 //! The journal: a file in memory with all that the next server needs to continue where this process
 //! died (docs/change/PROTOCOL.md, R132). The supervisor holds it open. It doesn't survive a reboot.
 //!
-//! It is a set of records, not a log. A record has a slot inside one page, so it is written whole
-//! or not at all, whenever the process is killed. Longer data is in an extent, which is written
-//! before the record that names it. The owner of an [`Entry`] erases the record by dropping it.
+//! The journal is a set of records, not a log. Each record has a slot inside one memory page, so it
+//! is written whole or not at all, even if the process is killed. Longer data is in an *extent*, a
+//! 1 MiB area that is written before the record that refers to it. Dropping an [`Entry`] erases its
+//! record.
 
 use crate::journal::saved::Record;
 use ebb_dataplane_protocol::codec;
@@ -18,21 +19,25 @@ use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-/// The first bytes of a journal. Its version changes with the encoding of any record or note.
+/// The first bytes of a journal file, which name its format version. The version must change
+/// whenever the encoding of any record changes.
 pub const JOURNAL_FORMAT: &str = "ebb-journal-4";
-/// Size of a slot: the length of the record (4 bytes), and the record.
+/// Size of the slot that holds one journal record: the record's length (4 bytes), then the record.
 const SLOT_BYTES: usize = 1 << 10;
-/// Size of an extent. Only the pages that were written take memory.
+/// Size of an extent, an area of the journal for data that doesn't fit into a record. Only the
+/// pages that were written take memory.
 pub(crate) const EXTENT_BYTES: usize = 1 << 20;
-/// Where the extents begin.
+/// The offset in the journal file at which the record slots end and the data extents begin.
 const EXTENTS_AT: u64 = 1 << 30;
-/// The first extents are reserved for sequential writes ("streams"). They keep their pages between
-/// uses, until the client is idle.
+/// Number of extents, at the start of the data area, that are reserved for sequential writes
+/// ("streams"). These extents keep their memory pages between uses, until the client is idle.
 const STREAM_EXTENTS: u32 = 32;
-/// A longer note is in an extent.
+/// Maximum size of a note (bytes that the mount stores for its next server) that fits into a record
+/// slot. A longer note goes into an extent.
 const INLINE_BYTES_MAX: usize = 900;
 
-/// Allocates the numbers of slots or extents. The lowest free number is taken first.
+/// Allocates the numbers of the journal's record slots or data extents. The lowest free number is
+/// taken first.
 struct Allocator {
     next: u32,
     free: BTreeSet<u32>,
@@ -55,18 +60,21 @@ impl Allocator {
 struct Space {
     slots: Allocator,
     extents: Allocator,
-    /// The free extents for streams. The most recently used one is last.
+    /// The numbers of the free extents that are reserved for sequential writes. The most recently
+    /// used extent is last.
     streams: Vec<u32>,
-    /// Ticks since an extent for streams was last taken. `None`: their pages were freed.
+    /// Number of maintenance ticks since an extent for sequential writes was last allocated.
+    /// `None`: the memory pages of those extents were freed.
     idle_ticks: Option<u32>,
 }
 
-/// An open journal. The head of this file describes its layout.
+/// The journal of a mount: a file in memory from which the next server process continues if this
+/// process dies. The module's comment describes the layout.
 pub struct Journal {
     file: File,
     space: Mutex<Space>,
-    /// How many more writes reach the file; 0 if the journal is frozen. Tests use this to stop a
-    /// journal at any write.
+    /// Number of further writes that reach the journal file; 0 if the journal is frozen. Tests set
+    /// this to simulate a crash at any write.
     writes_left: AtomicU64,
     at_frozen_write: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
@@ -83,7 +91,8 @@ impl AsFd for Journal {
     }
 }
 
-/// The records that an earlier process has left.
+/// A journal that was just opened, with the records that the mount's previous server process has
+/// left in it.
 #[derive(Debug)]
 pub struct Inherited {
     pub(crate) journal: Arc<Journal>,
@@ -96,9 +105,9 @@ impl Journal {
         Ok(memfd_create("ebb-journal", MFdFlags::MFD_CLOEXEC)?)
     }
 
-    /// Reads a journal, or begins one in an empty file. No other process may still write to it. A
-    /// journal of another version, or a damaged one, is logged and begun again. Fails for a file
-    /// with other contents.
+    /// Reads the journal in `file`, or starts a new journal if the file is empty. No other process
+    /// may still write to the file. A damaged journal, or one of another version, is logged and
+    /// replaced by an empty journal. Fails if the file holds something other than a journal.
     pub fn open(file: OwnedFd) -> io::Result<Inherited> {
         let file = File::from(file);
         let records = match read_records(&file)? {
@@ -134,13 +143,13 @@ impl Journal {
         self.freeze_after(0);
     }
 
-    /// Like [`Self::freeze`], after so many more writes.
+    /// Freezes the journal ([`Self::freeze`]) after `writes` more writes.
     pub fn freeze_after(&self, writes: u64) {
         self.writes_left.store(writes, Ordering::SeqCst);
     }
 
-    /// For tests: sets a function that is called in place of each write to a frozen journal. If it
-    /// doesn't return, the client has died there.
+    /// Sets a function that is called in place of each write to a frozen journal. Tests pass a
+    /// function that never returns, to simulate a crash at that write.
     pub fn at_frozen_write(&self, die: impl Fn() + Send + Sync + 'static) {
         let _ = self.at_frozen_write.set(Box::new(die));
     }
@@ -168,8 +177,8 @@ impl Journal {
         }
     }
 
-    /// Freezes and empties the file, because the next server must not trust a journal that lacks a
-    /// record.
+    /// Turns the journal off after a failed write, and empties its file. The mount's next server
+    /// process must not trust a journal that lacks a record.
     fn disable(&self, why: &str) {
         self.freeze();
         let _ = self.file.set_len(0);
@@ -183,13 +192,14 @@ impl Journal {
         let how = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
         let (at, bytes) = (offset_of(extents.start), extents.len() * EXTENT_BYTES);
         if self.may_write() {
-            // If this fails, the pages are used again later.
+            // An error is ignored: the pages then stay allocated, and are used again with their
+            // extent.
             let _ = fallocate(&self.file, how, at as i64, bytes as i64);
         }
     }
 
-    /// Called at each tick. Frees the pages of the extents for streams, if none was used during the
-    /// last eight ticks.
+    /// Frees the memory of the extents for sequential writes, if none of them was used during the
+    /// last eight calls. Called at each maintenance tick.
     pub(crate) fn free_idle_pages(&self) {
         let mut space = self.space();
         space.idle_ticks = match space.idle_ticks {
@@ -211,8 +221,8 @@ impl Journal {
         entry
     }
 
-    /// Allocates an extent. An extent for a stream still has its pages if the client wrote
-    /// recently.
+    /// Allocates an extent for data. With `is_for_stream`, prefers an extent that is reserved for
+    /// sequential writes, whose memory pages are still allocated if the client wrote recently.
     pub(crate) fn new_extent(self: &Arc<Self>, is_for_stream: bool) -> Extent {
         let mut space = self.space();
         let stream = if is_for_stream { space.streams.pop() } else { None };
@@ -223,13 +233,14 @@ impl Journal {
         self.extent(number)
     }
 
-    /// The extent that an inherited record names. Call this only once for each record, because a
-    /// dropped extent is freed.
+    /// Takes ownership of the extent with this number, to which a record of the previous process
+    /// refers. Call this only once for each record, because a dropped extent is freed.
     pub(crate) fn extent(self: &Arc<Self>, number: u32) -> Extent {
         Extent { journal: Arc::clone(self), number }
     }
 
-    /// Stores the caller's bytes for the next server, at most 1 MiB.
+    /// Stores up to 1 MiB of the caller's own bytes in the journal, for the mount's next server
+    /// process. They stay until the returned [`Note`] is dropped.
     pub fn note(self: &Arc<Self>, bytes: &[u8]) -> Note {
         let (record, extent) = self.note_record(bytes);
         Note { entry: self.add(&record), extent }
@@ -245,13 +256,14 @@ impl Journal {
     }
 }
 
-/// The records of a file, with their slots. `None`: it has no journal that can be used.
+/// Reads all records of a journal file, each with its slot number. `None`: the file is empty,
+/// damaged, or of another version.
 fn read_records(file: &File) -> io::Result<Option<Vec<(Record, u32)>>> {
     if file.metadata()?.len() == 0 {
         return Ok(None);
     }
-    // The slots may have holes: a slot may have been allocated before a higher one, and never
-    // written.
+    // Finds the end of the last written slot. The search skips holes, because a slot may have been
+    // allocated and never written while a higher slot was.
     let (mut end, mut from) = (0, 0);
     while let Some(data) =
         lseek(file, from, Whence::SeekData).ok().filter(|at| (*at as u64) < EXTENTS_AT)
@@ -287,17 +299,18 @@ fn offset_of(extent: u32) -> u64 {
 }
 
 impl Inherited {
-    /// The journal.
+    /// The journal from which the records were read.
     pub fn journal(&self) -> &Arc<Journal> {
         &self.journal
     }
 
-    /// Whether an earlier process had a session.
+    /// Whether the mount's previous server process has left a session in the journal.
     pub fn has_session(&self) -> bool {
         self.records.iter().any(|(record, _)| matches!(record, Record::Session(..)))
     }
 
-    /// Takes the notes ([`Journal::note`]).
+    /// Removes and returns the byte strings that the previous server process has stored with
+    /// [`Journal::note`].
     pub fn take_notes(&mut self) -> io::Result<Vec<(Vec<u8>, Note)>> {
         let is_note =
             |(r, _): &mut (Record, _)| matches!(r, Record::Note(_) | Record::LongNote { .. });
@@ -313,7 +326,7 @@ impl Inherited {
     }
 }
 
-/// A record in the journal.
+/// Owns one record in the journal. Dropping the entry erases the record.
 #[derive(Debug)]
 pub(crate) struct Entry {
     journal: Arc<Journal>,
@@ -343,7 +356,8 @@ impl Drop for Entry {
     }
 }
 
-/// Space for data in the journal. An extent must be dropped after the record that names it.
+/// A 1 MiB area of the journal, for data that doesn't fit into a record. Must be dropped after the
+/// record that refers to it.
 #[derive(Debug)]
 pub(crate) struct Extent {
     journal: Arc<Journal>,
@@ -375,7 +389,8 @@ impl Drop for Extent {
     }
 }
 
-/// Bytes in the journal, which the next server finds unless this value was dropped.
+/// Owns a byte string that the mount has stored in the journal for its next server process.
+/// Dropping the note erases the bytes.
 #[derive(Debug)]
 pub struct Note {
     entry: Entry,

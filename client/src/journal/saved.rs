@@ -10,10 +10,11 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub(crate) enum Record {
     /// The session, and the addresses of metadata servers that the client has learned.
     Session(SavedSession, Vec<String>),
-    /// A change that may be on its way to the metadata plane, or whose reply is still needed.
+    /// The sequence number of a change that may be on its way to the metadata plane, or whose reply
+    /// is still needed.
     Ticket(Sequence, Purpose),
     File(SavedFile),
-    /// An owner that may have locks through a file.
+    /// A lock owner that may hold file locks through the open file `file`.
     Locker {
         file: u64,
         owner: u64,
@@ -26,13 +27,13 @@ pub(crate) enum Record {
         len: u32,
     },
     Batch(SavedBatch),
-    /// Queued changes were lost, and programs have yet to learn it. The batches up to this one
-    /// have ended.
+    /// Queued changes were lost, and no program has been told yet. The batches up to this number
+    /// must not be sent again.
     ChangesLost(u64),
 }
 
 impl Record {
-    /// The extent with its data.
+    /// The number of the journal extent that holds this record's data, if the record has one.
     pub(crate) fn extent(&self) -> Option<u32> {
         match self {
             Self::Segment(SavedSegment { extent, .. })
@@ -51,18 +52,21 @@ pub(crate) struct SavedSession {
     pub(crate) epoch: u64,
 }
 
-/// Why a change is sent.
+/// Why a change is sent to the metadata plane. The mount's next server process uses this to match
+/// the change's result with its origin.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) enum Purpose {
     /// The change may safely be made twice.
     Repeatable,
     /// The change is an effect of the system call with this id.
     Call(u64, Effect),
-    /// The change commits the first `changes` changes of the open inode with the number `inode`.
+    /// The change is a commit of the first `changes` writes and attribute changes of an open inode.
+    /// `inode` is that open inode's number in the journal.
     Commit { inode: u64, changes: u64 },
 }
 
-/// What a change does. A system call makes at most one change of each kind.
+/// What a change modifies: names, the size, or other attributes. One system call makes at most one
+/// change of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) enum Effect {
     Names,
@@ -70,31 +74,33 @@ pub(crate) enum Effect {
     Attributes,
 }
 
-/// An open file.
+/// The journal record of an open file.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) struct SavedFile {
     pub(crate) file: u64,
-    /// The number of its open inode.
+    /// The number that identifies the file's open inode in the journal.
     pub(crate) number: u64,
     pub(crate) inode: InodeId,
     pub(crate) lineage: Lineage,
-    /// The system call that opened it.
+    /// The id of the system call that opened the file.
     pub(crate) call: Option<u64>,
     pub(crate) created: bool,
-    /// The number of failed writes at the time of the open. The next server reports later failures
-    /// again, because the reply to the fsync that reported one may not have been sent.
+    /// The inode's count of failed writes when the file was opened. The mount's next server process
+    /// reports all later failures again, because the fsync reply that reported a failure may never
+    /// have been sent.
     pub(crate) seen_failures: u64,
 }
 
-/// The fields of an open inode's state that the metadata plane doesn't have. An inode for which
-/// they are all empty has no record.
+/// The journal record of an open inode: the parts of its state that the metadata plane doesn't have
+/// yet. If they are all empty, no record is written.
 #[derive(Clone, Debug, Default, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) struct SavedInode {
     pub(crate) number: u64,
-    /// One past the last buffered byte. Segments are written before this record, so bytes from here
-    /// on are of a call that has not returned.
+    /// End offset of the buffered data. Segments are journaled before this record, so any bytes
+    /// beyond this offset belong to a write call that had not returned.
     pub(crate) buffer_end: u64,
-    /// System calls that have written, and may have no reply yet, each with its offset.
+    /// The write calls whose data is buffered, and whose reply may not have reached the kernel:
+    /// each call's id and file offset.
     pub(crate) writers: Vec<(u64, u64)>,
     pub(crate) ends: Vec<(Generation, u64)>,
     pub(crate) mtime: Option<Time>,
@@ -108,7 +114,8 @@ pub(crate) struct SavedInode {
     pub(crate) is_write_through: bool,
 }
 
-/// A batch of the queue. Its extent has each [`SavedChange`] after its length (4 bytes).
+/// The journal record of a batch of queued changes. Its extent holds each [`SavedChange`], preceded
+/// by its length (4 bytes).
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) struct SavedBatch {
     pub(crate) session: SessionId,
@@ -120,21 +127,23 @@ pub(crate) struct SavedBatch {
 
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) struct SavedChange {
-    /// The system call that has made it, if it changes a name.
+    /// The id of the system call that made the change, if the change creates or removes a name.
     pub(crate) call: Option<u64>,
     pub(crate) change: Change,
 }
 
-/// A segment of an open inode's buffer.
+/// The journal record of a segment: a contiguous range of written bytes in an open inode's write
+/// buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) struct SavedSegment {
-    /// The number of the open inode.
+    /// The number that identifies the segment's open inode in the journal.
     pub(crate) number: u64,
     pub(crate) start: u64,
     pub(crate) len: u32,
     pub(crate) extent: u32,
     pub(crate) is_in_flight: bool,
-    /// The sequence number of its write. It is saved before the segment is sent.
+    /// The sequence number of the write request that carries the segment. It is journaled before
+    /// the request is sent.
     pub(crate) sequence: Option<Sequence>,
 }
 

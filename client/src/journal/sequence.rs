@@ -1,4 +1,5 @@
-//! Sequence numbers of a session, and the lowest one without a reply (I7).
+//! Allocates the sequence numbers that make a session's requests exactly-once, and tracks the
+//! lowest number without a reply (I7).
 
 use crate::journal::file::{Entry, Journal};
 use crate::journal::saved::{Purpose, Record};
@@ -18,8 +19,8 @@ struct SequenceState {
     open: BTreeSet<u64>,
 }
 
-/// A sequence number in use. The ticket is dropped when its request has a reply, or will never be
-/// sent again.
+/// Marks the sequence number of a request as unanswered. Drop the ticket when the request has its
+/// reply, or will never be sent again.
 #[derive(Debug)]
 pub(crate) struct Ticket {
     sequence: u64,
@@ -31,20 +32,21 @@ fn lock(state: &Mutex<SequenceState>) -> MutexGuard<'_, SequenceState> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A number above all that earlier processes on this machine have used for requests, calls or
-/// files: the µs since the machine booted. No client uses more than one number of a kind in a µs.
+/// Returns a number that is higher than any that earlier processes on this machine have used for
+/// requests, calls or files: the µs since the machine booted. That works because no client uses
+/// more than one number of a kind per µs.
 pub fn first_number() -> u64 {
     let since = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME);
     since.map_or(0, |t| std::time::Duration::from(t).as_micros() as u64)
 }
 
 impl Sequencer {
-    /// Returns numbers above `last`.
+    /// Creates an allocator whose first sequence number is `last + 1`.
     pub(crate) fn after(last: u64) -> Self {
         Self { state: Arc::new(Mutex::new(SequenceState { last, open: BTreeSet::new() })) }
     }
 
-    /// The next number.
+    /// Allocates the next sequence number, which counts as unanswered until the ticket is dropped.
     pub(crate) fn begin(&self) -> Ticket {
         let mut s = lock(&self.state);
         s.last += 1;
@@ -53,20 +55,23 @@ impl Sequencer {
         Ticket { sequence, state: Arc::clone(&self.state), entry: None }
     }
 
-    /// The next number, with a record in the journal.
+    /// Allocates the next sequence number, and records it with its `purpose` in the journal, if
+    /// there is one.
     pub(crate) fn begin_for(&self, purpose: Purpose, journal: Option<&Arc<Journal>>) -> Ticket {
         let mut ticket = self.begin();
         ticket.entry = journal.map(|j| j.add(&Record::Ticket(ticket.sequence(), purpose)));
         ticket
     }
 
-    /// A ticket for a number that an earlier process has used. Call this before the first request.
+    /// Marks a sequence number of the mount's previous server process as unanswered, and returns
+    /// its ticket. Call this before this process sends its first request.
     pub(crate) fn inherit(&self, sequence: Sequence, entry: Option<Entry>) -> Ticket {
         lock(&self.state).open.insert(sequence.0);
         Ticket { sequence: sequence.0, state: Arc::clone(&self.state), entry }
     }
 
-    /// Every request below this number has its reply.
+    /// The lowest sequence number without a reply. Servers may forget their replies to all lower
+    /// numbers.
     pub(crate) fn answered_below(&self) -> Sequence {
         let s = lock(&self.state);
         Sequence(s.open.first().copied().unwrap_or(s.last + 1))
@@ -82,8 +87,8 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        // The record is erased first. As long as the next server could find it, the metadata plane
-        // must keep the reply.
+        // The journal record is erased before the sequence number counts as answered. As long as
+        // the next server process could find the record, the metadata plane must keep the reply.
         self.entry = None;
         lock(&self.state).open.remove(&self.sequence);
     }

@@ -1,8 +1,8 @@
 //! A cache for the bytes of small files that were opened under a lease (docs/change/PROTOCOL.md,
 //! R170).
 //!
-//! A [`Content`] belongs to one version of its file. Its bytes are read under the grant that came
-//! with that version. They are used only while the metadata cache has that version under a lease.
+//! A [`Content`] holds the bytes of one version of a file, read under the grant that came with that
+//! version. The bytes are used only while the metadata cache has that same version under a lease.
 
 use crate::base::config::READ_AGE_MAX;
 use crate::lease::Recent;
@@ -12,24 +12,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 
-/// Larger files are not cached.
+/// Maximum size of a file whose bytes are cached.
 const FILE_BYTES_MAX: u64 = 64 << 10;
-/// Limit of the cache's size.
+/// Maximum total size of the cache of small files.
 const BYTES_MAX: usize = 32 << 20;
 /// The memory that an entry takes in addition to its bytes.
 const ENTRY_BYTES: usize = 256;
-/// How long an entry stays at most.
+/// Maximum time that a small file's bytes stay in the cache.
 const AGE_MAX: Duration = Duration::from_secs(60);
 
-/// The lock on an empty [`Content`], held while its bytes are fetched. Readers wait until it is
+/// The lock on a cache entry whose bytes are being fetched. Readers of the file wait until it is
 /// dropped.
 pub(crate) type Filling = OwnedMutexGuard<Option<Bytes>>;
 
-/// All bytes of one version of a file. `bytes` is `None` until they are fetched.
+/// The cached bytes of one version of a small file. `bytes` holds `None` until they are fetched.
 #[derive(Clone)]
 pub(crate) struct Content {
     pub(crate) version: Attr,
-    /// When the entry was made. Its bytes were fetched later.
+    /// When this cache entry was created. The bytes were fetched at or after this time.
     pub(crate) since: Instant,
     pub(crate) bytes: Arc<tokio::sync::Mutex<Option<Bytes>>>,
 }
@@ -41,10 +41,10 @@ impl Content {
         Self { version: version.clone(), since: Instant::now(), bytes }
     }
 
-    /// Whether this content is valid for a file with these attributes. Each commit, truncate and
-    /// change by another tool changes the etag or the lineage. But a writer that dies makes no
-    /// commit. So the content of a clean file also ends with its generation, and that of a dirty
-    /// file after [`READ_AGE_MAX`].
+    /// Whether these cached bytes are valid for a file with the attributes `attr`. Each commit,
+    /// truncate and change by another tool changes the etag or the lineage, but a writer that dies
+    /// makes no commit. So the bytes of a clean file also become invalid when its write generation
+    /// changes, and those of a dirty file after [`READ_AGE_MAX`].
     pub(crate) fn is_of(&self, attr: &Attr) -> bool {
         let version = |a: &Attr| (a.inode, a.lineage, a.generation, a.etag, a.ctime);
         version(&self.version) == version(attr)
@@ -52,7 +52,7 @@ impl Content {
     }
 }
 
-/// Contents by inode.
+/// The cache of the bytes of small files, by inode.
 #[derive(Default)]
 pub(crate) struct Contents(Mutex<Recent<Content>>);
 
@@ -61,7 +61,8 @@ impl Contents {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The content of this version, which may still be empty. `None`: the file is empty or large.
+    /// Returns the cache entry for the file version in `attr`, and creates an unfilled entry if
+    /// there is none. `None`: the file is empty, or too large to cache.
     pub(crate) fn of(&self, attr: &Attr) -> Option<Content> {
         if !(1..=FILE_BYTES_MAX).contains(&attr.size) {
             return None;
@@ -75,22 +76,24 @@ impl Contents {
         Some(content)
     }
 
-    /// Puts a content in the place of its file's earlier one.
+    /// Inserts `content` into the cache, replacing any earlier entry of the same file.
     pub(crate) fn keep(&self, content: &Content) {
         let (mut all, Attr { inode, size, .. }) = (self.all(), &content.version);
-        // Removed first, because an earlier version may count with a smaller size.
+        // The old entry is removed first. Otherwise the cache would keep counting the old version's
+        // size, which may be smaller.
         all.remove(*inode);
         all.insert(*inode, content.clone(), *size as usize + ENTRY_BYTES);
         all.trim(Instant::now(), BYTES_MAX, AGE_MAX);
     }
 
-    /// The bytes of this version, if they are cached.
+    /// The file's bytes, if the cache has them for the version in `attr`.
     pub(crate) fn bytes_of(&self, attr: &Attr) -> Option<Bytes> {
         let all = self.all();
         all.get(attr.inode).filter(|content| content.is_of(attr))?.bytes.try_lock().ok()?.clone()
     }
 
-    /// Removes the file's content. Returns it if it is of this version.
+    /// Removes the file's entry from the cache. Returns the entry if it belongs to the version in
+    /// `attr`.
     pub(crate) fn take(&self, attr: &Attr) -> Option<Content> {
         self.all().remove(attr.inode).filter(|content| content.is_of(attr))
     }
@@ -101,7 +104,7 @@ impl Contents {
         self.of(attr)?.bytes.try_lock_owned().ok().filter(|bytes| bytes.is_none())
     }
 
-    /// Drops old contents.
+    /// Drops the cached files that have reached the maximum age.
     pub(crate) fn expire(&self) {
         self.all().trim(Instant::now(), BYTES_MAX, AGE_MAX);
     }

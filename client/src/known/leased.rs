@@ -18,29 +18,32 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 
-/// A callback for inodes whose attributes must not be used any more. It returns when its own cache
-/// has dropped them. Its result is the time until which names in these inodes may still be used.
+/// A callback that invalidates inodes in another cache, such as the kernel's. It must drop the
+/// inodes' attributes before it returns. Its result is the time until which that cache may still
+/// use directory entries of these inodes.
 pub type Forget = Box<dyn Fn(&[InodeId], Why) -> Option<Instant> + Send + Sync>;
 
-/// Why inodes are forgotten.
+/// The reason why cached inodes are invalidated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Why {
-    /// An operation of this client is about to change them.
+    /// An operation of this client is about to change the inodes.
     Own,
-    /// Another client changes them.
+    /// The leader has recalled the leases, because another client changes the inodes.
     Others,
     /// This client drops its whole cache.
     All,
 }
 
-/// Marks an open lease that an earlier process got. No leader has this epoch.
+/// A placeholder for an open lease that the mount's previous server process had. No leader has this
+/// epoch, so the lease is always replaced by a handle.
 pub(crate) const INHERITED: Lease = Lease { epoch: u64::MAX, number: 0 };
 
 /// The lease under which a file is open without a handle.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OpenLease {
     pub(crate) lease: Lease,
-    /// The moment before the request for it.
+    /// Marks the moment just before the lease was requested, so that a later recall can be
+    /// detected.
     pub(crate) ticket: Ticket,
 }
 
@@ -48,40 +51,45 @@ pub(crate) struct OpenLease {
 pub(crate) enum Opening {
     /// The cache has an open lease, so no request is needed.
     Cached(Box<LeasedOpen>),
-    /// Ask the leader for an open lease, and for these files ahead.
+    /// The caller must ask the leader for an open lease, and may prefetch the listed files with the
+    /// same request.
     Fetch(Ticket, Ahead),
-    /// The client has no lease now, so the file needs a handle.
+    /// The client has no valid metadata lease now, so the file must be opened with a handle.
     NoLease,
 }
 
-/// The open files of a file system, some of which may have no handle.
+/// Lets the metadata cache reach a file system's open files, which must get handles before their
+/// open leases or delegations are returned.
 pub(crate) trait OpenFiles: Send + Sync {
-    /// Returns the open leases of the `wanted` inodes, and those that the metadata shard of `epoch`
-    /// has given in other epochs.
+    /// Gives back the open leases on the `wanted` inodes. Also gives back all open leases that the
+    /// metadata shard of `epoch` granted in other epochs. Files that are still open get handles
+    /// first.
     fn recall_open_leases(
         self: Arc<Self>,
         wanted: &HashSet<InodeId>,
         epoch: u64,
     ) -> BoxFuture<'_, Result<()>>;
 
-    /// Gives a file its handles, if it is open.
+    /// Gets a handle from the leader for each open of `file` that has none. Does nothing if the
+    /// file isn't open.
     fn acquire_handles(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>>;
 }
 
-/// The cache entries that this client drops for its own operation. The request lists them.
+/// The cache entries that this client drops before one of its own operations. The request lists
+/// them, so that the leader needn't recall them.
 #[derive(Clone, Default)]
 pub(crate) struct Forgotten {
-    /// Inodes of which nothing is cached any more, with the numbers of their leases.
+    /// The inodes of which the client no longer caches anything, each with the number of its lease.
     pub(crate) dropped: Vec<(InodeId, u64)>,
-    /// All inodes that the operation changes, each with an epoch. Nothing new is cached of them
-    /// until [`MetadataCache::end_change`].
+    /// All inodes that the operation changes, each with the lease epoch in which the leader needn't
+    /// recall it. These inodes are not cached again until [`MetadataCache::end_change`].
     pub(crate) recall_exempt: Vec<(InodeId, u64)>,
 }
 
-/// The inodes at the names of an operation, as far as this client knows them.
+/// The inodes that the names in an operation point to, as far as this client's caches know them.
 #[derive(Clone, Copy)]
 pub(crate) struct NamedInodes {
-    /// The inode that loses its name.
+    /// The inode whose name the operation removes or replaces.
     pub(crate) ends: Option<InodeId>,
     all: [Option<InodeId>; 2],
 }
@@ -97,24 +105,26 @@ impl NamedInodes {
 #[derive(Default)]
 pub(crate) struct MetadataCache {
     cache: Mutex<Cache>,
-    /// Callbacks of the caches that are filled from this one, such as the kernel's.
+    /// The callbacks that invalidate caches that were filled from this cache, such as the kernel's.
     callbacks: RwLock<Vec<Forget>>,
-    /// Until when the kernel may still use names that were dropped. The lock is held while entries
-    /// are dropped, so that no watch call reports them to the leader too early.
+    /// Until when the kernel may still use directory entries that this cache has dropped. The mutex
+    /// is held while entries are dropped, so that no watch call confirms their removal to the
+    /// leader too early.
     forgetting: Mutex<Option<Instant>>,
     pub(crate) contents: Contents,
     /// File systems that may have files open without handles.
     file_systems: Mutex<Vec<Weak<dyn OpenFiles>>>,
-    /// Only one task at a time returns open leases.
+    /// Held by the task that returns recalled open leases, so that only one such task runs.
     returning: Arc<tokio::sync::Mutex<()>>,
-    /// Set until the open files of an earlier process are restored. Meanwhile no open lease and no
-    /// delegation is returned. The leader repeats its recalls.
+    /// Set until the open files of the mount's previous server process are restored. Meanwhile the
+    /// client returns no open lease and no delegation; the leader repeats its recalls later.
     is_taking_over: AtomicBool,
 }
 
 impl MetadataCache {
-    /// `earlier` is set for a takeover. It has the highest number of a watch call that the earlier
-    /// process may have used, and the time until which that process's cache may be in use.
+    /// Creates an empty cache. `earlier` is set if this process takes over from a dead server
+    /// process. It holds the highest watch call number which that process may have used, and the
+    /// time until which the kernel may use what that process gave it.
     pub(crate) fn new(earlier: Option<(u64, Instant)>) -> Self {
         let (call, until) = earlier.unzip();
         Self {
@@ -125,7 +135,8 @@ impl MetadataCache {
         }
     }
 
-    /// Must be called when the open files of an earlier process are restored.
+    /// Records that the open files of the mount's previous server process are restored, so that
+    /// recalls are handled from now on.
     pub(crate) fn taken_over(&self) {
         self.is_taking_over.store(false, Ordering::SeqCst);
     }
@@ -134,7 +145,8 @@ impl MetadataCache {
         self.is_taking_over.load(Ordering::SeqCst)
     }
 
-    /// An open lease for a file that an earlier process had open.
+    /// Registers a placeholder open lease for a file that the mount's previous server process had
+    /// open without a handle.
     pub(crate) fn inherit_open_lease(&self, inode: InodeId) -> OpenLease {
         let mut cache = self.cache();
         cache.begin_lease_use(inode, 0);
@@ -181,7 +193,7 @@ impl MetadataCache {
         Some(attr.map(QueryReply::Attr).ok_or_else(|| FsError::NotFound.into()))
     }
 
-    /// How many entries to fetch with a look-up.
+    /// The number of following directory entries that the next look-up request should prefetch.
     pub(crate) fn entries_ahead(&self) -> u32 {
         self.cache().entries_ahead(Instant::now())
     }
@@ -237,7 +249,9 @@ impl MetadataCache {
         attr.map(QueryReply::Attr).ok_or_else(|| FsError::NotFound.into())
     }
 
-    /// Must be called once after each [`Self::begin_change`]. `store` caches the operation's reply.
+    /// Ends an operation that [`Self::begin_change`] has announced, so that its inodes may be
+    /// cached again. `store` caches the operation's reply. Must be called once for each announced
+    /// operation.
     pub(crate) fn end_change(&self, forgotten: &mut Forgotten, store: impl FnOnce(&mut Cache)) {
         let inodes = Vec::from_iter(forgotten.recall_exempt.drain(..).map(|(inode, _)| inode));
         self.cache().end_change(&inodes, store);
@@ -261,8 +275,8 @@ impl MetadataCache {
         });
     }
 
-    /// Begins an open for reading. `age_max`: the greatest age of the file's last comparison with
-    /// its object.
+    /// Begins an open for reading, and says whether it needs a request. A cached open lease is used
+    /// only if the leader has compared the file with its S3 object within `age_max`.
     pub(crate) fn open(&self, inode: InodeId, age_max: Duration) -> Opening {
         let mut cache = self.cache();
         if cache.epoch(0) == 0 {
@@ -291,7 +305,8 @@ impl MetadataCache {
         cache.open_fetched(own?, Instant::now())
     }
 
-    /// Like [`Self::store_fetched`], for a file that was fetched by its name.
+    /// Like [`Self::store_fetched`], for the reply to an open by name. Also caches the directory
+    /// entry.
     pub(crate) fn store_named(
         &self,
         ticket: Ticket,
@@ -315,7 +330,8 @@ impl MetadataCache {
         self.contents.bytes_of(&attr)
     }
 
-    /// Whether a content is of the version that its file has now.
+    /// Whether the cached bytes in `content` belong to the file's current version, according to
+    /// attributes that are under a valid lease.
     pub(crate) fn is_current(&self, content: &Content) -> bool {
         let cache = self.cache();
         cache.good_attr(content.version.inode, Instant::now()).is_some_and(|a| content.is_of(a))
@@ -333,12 +349,14 @@ impl MetadataCache {
         self.cache().may_use_open_lease(open_lease.ticket, open_lease.lease, inode)
     }
 
-    /// Ends one use of an open lease.
+    /// Records that one open file no longer uses the inode's open lease. The lease is returned
+    /// after its last use.
     pub(crate) fn end_open_lease(&self, inode: InodeId) {
         self.cache().end_lease_use(inode);
     }
 
-    /// Records that a watch call got no reply, so that the next call repeats its returns.
+    /// Records that a watch call got no reply. The open leases that it was to return are reported
+    /// again by the next watch call.
     pub(crate) fn not_sent(&self, watch: &Watch) {
         self.cache().not_sent(watch);
     }
@@ -348,7 +366,8 @@ impl MetadataCache {
         self.file_systems.lock().unwrap_or_else(PoisonError::into_inner).push(files);
     }
 
-    /// Starts to return the recalled open leases, and those of an older epoch.
+    /// Starts a task that returns the open leases on the recalled inodes (`wanted`), and those that
+    /// an earlier leader epoch has granted.
     pub(crate) fn return_recalled(self: &Arc<Self>, wanted: &[(InodeId, u64)], epoch: u64) {
         let mut cache = self.cache();
         cache.wanted(wanted);
@@ -356,7 +375,8 @@ impl MetadataCache {
             return;
         }
         drop(cache);
-        // If a task is returning leases already, these are skipped. The leader recalls them again.
+        // If another task is already returning open leases, this recall is skipped. The leader
+        // repeats it.
         let Ok(guard) = Arc::clone(&self.returning).try_lock_owned() else { return };
         let files = self.file_systems();
         let wanted: HashSet<InodeId> = wanted.iter().map(|w| w.0).collect();
@@ -379,7 +399,8 @@ impl MetadataCache {
         all.clone()
     }
 
-    /// Gives a file its handles in the log, wherever this client has it open.
+    /// Gets a handle from the leader for each open of `file` that has none, in all file systems of
+    /// this client.
     pub(crate) async fn take_handles(&self, file: InodeId) -> Result<()> {
         for files in self.file_systems() {
             if let Some(files) = files.upgrade() {
@@ -394,7 +415,8 @@ impl MetadataCache {
         self.callbacks.write().unwrap_or_else(PoisonError::into_inner).push(forget);
     }
 
-    /// Runs the callbacks. Returns until when names in the inodes may still be used.
+    /// Calls the invalidation callbacks of other caches for `inodes`. Returns the latest time until
+    /// which one of those caches may still use directory entries of the inodes.
     fn forgotten(&self, inodes: &[InodeId], why: Why) -> Option<Instant> {
         if inodes.is_empty() {
             return None;
@@ -403,12 +425,14 @@ impl MetadataCache {
         callbacks.iter().filter_map(|forget| forget(inodes, why)).max()
     }
 
-    /// How long another cache may use these attributes, if this cache has the same.
+    /// How long another cache, such as the kernel's, may keep `attr`. `None` unless this cache has
+    /// the same attributes under a lease.
     pub(crate) fn lease_on(&self, attr: &Attr) -> Option<Duration> {
         self.cache().lease_on(attr, Instant::now())
     }
 
-    /// How long another cache may use a name, if it is cached here and belongs to `inode`.
+    /// How long another cache, such as the kernel's, may keep the entry `name` of `dir`. `None`
+    /// unless this cache has that entry under a lease, and it points to `inode`.
     pub(crate) fn lease_on_name(
         &self,
         dir: InodeId,
@@ -427,9 +451,9 @@ impl MetadataCache {
         })
     }
 
-    /// Must be called before an operation is sent (R84). Drops the entries that the operation is
-    /// certain to change, and returns them for the request. The operation goes to `shard`, unless
-    /// its inodes have moved.
+    /// Drops the cache entries that an operation is certain to change, and returns them, so that
+    /// the request can list them (R84). Must be called before the operation is sent. `shard` is the
+    /// metadata shard that gets the operation, unless its inodes have moved.
     pub(crate) fn begin_change(
         &self,
         touches: &Touches<'_>,
@@ -438,8 +462,8 @@ impl MetadataCache {
     ) -> Forgotten {
         let mut forgotten = Forgotten::default();
         let mut cache = self.cache();
-        // The removal of a directory with entries will fail, and the kernel may go on using their
-        // names.
+        // A directory that still has entries stays cached: its removal will fail, and the kernel
+        // may go on using those entries.
         let ends = named.ends.filter(|inode| !cache.has_entry(*inode));
         let stay = named.all.into_iter().flatten().chain(touches.inode.filter(|_| touches.changes));
         let own: Vec<InodeId> = stay.filter(|inode| Some(*inode) != ends).collect();
@@ -457,7 +481,8 @@ impl MetadataCache {
             if let Some((number, false)) = lease {
                 forgotten.dropped.push((*inode, *number));
             }
-            // The root has leases of all shards.
+            // The root directory has a lease from every metadata shard, so its lease number doesn't
+            // tell the shard. The operation's own shard is used for it.
             let lease = lease.filter(|_| *inode != InodeId::ROOT);
             let shard = lease.map_or(shard, |(number, _)| shard_of(number));
             forgotten.recall_exempt.push(cache.begin_change(*inode, shard));
@@ -468,8 +493,8 @@ impl MetadataCache {
         forgotten
     }
 
-    /// Like [`Self::begin_change`], for a change that joins the queue. Adds the leases that have
-    /// ended to `dropped`.
+    /// Drops the cache entries that a queued change modifies, as [`Self::begin_change`] does for a
+    /// request. Adds the leases that end with this to `dropped`.
     pub(crate) fn invalidate_for_queued(&self, change: &Change, dropped: &mut Vec<(InodeId, u64)>) {
         let mut cache = self.cache();
         let (inode, name) = match &change.act {
@@ -486,7 +511,8 @@ impl MetadataCache {
         }
     }
 
-    /// Drops the whole cache: the session was replaced, or there are too many entries.
+    /// Drops the whole cache, and invalidates the caches that were filled from it. Used when the
+    /// session was replaced, or when the cache is full.
     pub(crate) fn reset(&self) {
         let mut forgetting = self.forgetting();
         let had = self.cache().reset();
@@ -497,8 +523,8 @@ impl MetadataCache {
         self.forgetting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next watch call to a metadata shard's leader. The call says what was dropped from the
-    /// cache.
+    /// Builds the next watch call to a metadata shard's leader. The call renews the lease, and
+    /// confirms the recalls that the client has carried out.
     pub(crate) fn watch(&self, shard: u8) -> Watch {
         let _forgetting = self.forgetting();
         self.contents.expire();
@@ -507,7 +533,8 @@ impl MetadataCache {
         cache.watch(shard)
     }
 
-    /// Takes the reply to a watch call, and drops the recalled entries from all caches.
+    /// Handles the reply to a watch call: extends the lease, and drops the recalled entries from
+    /// this cache and from the kernel's.
     pub(crate) fn answered(&self, shard: u8, watch: &Watch, sent: Instant, answer: &WatchReply) {
         self.cache().answered(shard, watch, sent, answer);
         let used = self.forgotten(&answer.recalled, Why::Others);
@@ -515,7 +542,8 @@ impl MetadataCache {
         *forgetting = used.max(*forgetting);
     }
 
-    /// Until when names that were dropped may still be used.
+    /// The time until which the kernel may still use directory entries that this cache has dropped.
+    /// `None` if that time has passed.
     pub(crate) fn used_until(&self) -> Option<Instant> {
         self.forgetting().filter(|end| *end > Instant::now())
     }

@@ -18,14 +18,15 @@ use ebb_metaplane_protocol::query::{AHEAD_MAX, Ahead, DirEntry};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
-/// A pause of this length ends a streak.
+/// A gap of this length between two opens or lookups ends a streak (a series in directory order).
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// Minimum length of a streak of opens for which files are prefetched.
+/// Minimum number of consecutive opens in listing order, before an open prefetches further files.
 const OPEN_STREAK_MIN: u32 = 2;
-/// Minimum length of a streak of lookups. It is higher, because resolving any path takes a few
-/// lookups.
+/// Minimum number of consecutive lookups in name order, before a lookup prefetches further entries.
+/// It is higher than for opens, because resolving any path takes a few lookups.
 const LOOKUP_STREAK_MIN: u32 = 8;
-/// Maximum number of entries that one open examines.
+/// Maximum number of cached directory entries that one open examines to choose files for
+/// prefetching.
 const STEPS_MAX: usize = 512;
 
 /// Counts consecutive opens in the order of listings, or consecutive lookups in the order of names.
@@ -49,7 +50,8 @@ impl Streak {
 }
 
 impl Cache {
-    /// Counts a lookup that has needed a request. Must come before its reply is stored.
+    /// Counts a lookup that missed the cache, to detect lookups in name order. Must be called
+    /// before the reply is stored.
     pub fn looked_up(&mut self, dir: InodeId, name: &[u8], exists: bool, now: Instant) {
         let names = self.dirs.get(&dir).map(|dir| &dir.names);
         let next = names.and_then(|n| n.range::<[u8], _>((Excluded(name), Unbounded)).next());
@@ -58,14 +60,16 @@ impl Cache {
         self.lookup_streak.count(exists && is_last, now);
     }
 
-    /// How many entries to fetch with a lookup.
+    /// The number of following directory entries that the next lookup request should prefetch. 0
+    /// unless recent lookups came in name order.
     pub fn entries_ahead(&self, now: Instant) -> u32 {
         Some(self.lookup_streak.length_at(now))
             .filter(|length| *length >= LOOKUP_STREAK_MIN)
             .unwrap_or(0)
     }
 
-    /// Counts an open for reading. Must come before [`Self::open_cached`].
+    /// Counts an open for reading, to detect opens in listing order. Must be called before
+    /// [`Self::open_cached`].
     pub fn opens(&mut self, inode: InodeId, now: Instant) {
         let is_recent = |at: Instant| now.saturating_duration_since(at) < PAUSE_MAX;
         let opened = |file| self.open_leases.cached.get(file).map(|cached| cached.opened);
@@ -88,7 +92,7 @@ impl Cache {
         Some((*inode, self.attrs.get(inode)?.attr.kind))
     }
 
-    /// The file before this one in its listing.
+    /// The regular file that precedes `inode` in its directory's cached listing.
     fn file_before(&self, inode: InodeId) -> Option<InodeId> {
         let (dir, name) = self.listed_place(inode)?;
         let before = self.dirs.get(&dir)?.names.range::<[u8], _>((Unbounded, Excluded(name)));
@@ -96,8 +100,9 @@ impl Cache {
         before.find(|(_, kind)| *kind == FileKind::File).map(|(file, _)| file)
     }
 
-    /// What to prefetch with a file: the next files without a cached open lease, and the next
-    /// directories without a cached listing. `age_max` is as in [`Self::open_cached`].
+    /// Chooses what the request to open `inode` prefetches: the next files without a cached open
+    /// lease, and the next directories without a cached listing. `age_max` is as in
+    /// [`Self::open_cached`].
     pub fn ahead_of(&self, inode: InodeId, now: Instant, age_max: Duration) -> Ahead {
         if self.open_streak.length < OPEN_STREAK_MIN {
             return Ahead::default();
@@ -127,7 +132,7 @@ impl Cache {
         Ahead { next, files }
     }
 
-    /// Caches the listings that came with a file.
+    /// Caches the complete directory listings that the reply to an open has prefetched.
     pub fn store_listings(
         &mut self,
         ticket: Ticket,

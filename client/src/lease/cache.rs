@@ -11,19 +11,23 @@ use ebb_metaplane_protocol::query::{DirEntry, KnownPart, LeasedPage};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Maximum numbers of inodes and names. A client whose cache is full clears it.
+/// Maximum number of inodes with cached attributes. `NAMES_MAX` is the same for directory entries.
+/// A client whose cache is full clears it.
 const ATTRS_MAX: usize = 100_000;
 const NAMES_MAX: usize = 100_000;
-/// How long attributes are used without a request. The leader compares with the bucket only inodes
-/// that clients asked for within the last minute, so clients have to ask for those in use.
+/// How long cached attributes are used without a request. The leader compares an inode with the S3
+/// bucket only if a client has asked for it within the last minute, so clients must keep asking for
+/// the inodes in use.
 const ASKED_MAX: Duration = Duration::from_secs(30);
-/// How long the attributes of a dirty file are used without a request. The file may get an object
-/// at any moment, and the leader compares that object only after the next request.
+/// How long the cached attributes of a dirty file (one that is not in S3 yet) are used without a
+/// request. The file may be flushed at any moment, and the leader checks the new object only after
+/// the next request.
 const DIRTY_ASKED_MAX: Duration = Duration::from_secs(4);
 /// How long the absence of a name is cached, and therefore also a complete listing. The name may
 /// appear in the bucket meanwhile, and the leader checks the bucket only when it gets a request.
 const ABSENT_MAX: Duration = Duration::from_millis(1_000);
-/// Maximum number of inodes for which the time of their last removal is known.
+/// Maximum number of inodes for which the cache remembers when it last dropped them. That record
+/// lets the cache refuse late replies.
 const DROPPED_MAX: usize = 65_536;
 
 pub(super) enum Entry {
@@ -34,35 +38,36 @@ pub(super) enum Entry {
 /// A directory in the cache.
 #[derive(Default)]
 pub(super) struct Dir {
-    /// The cached names, each with the metadata shard that reported it: the root has names of all
-    /// shards.
+    /// The cached entries, each with the metadata shard that reported it. The shards differ only in
+    /// the root directory, which has entries of all shards.
     pub(super) names: BTreeMap<Name, (Entry, u8)>,
-    /// Number of the latest lease.
+    /// The number of the latest lease on this directory's entries.
     number: u64,
-    /// Some of the names came with a page.
+    /// Whether some of the cached entries came from a directory listing, not from single lookups.
     pub(super) was_listed: bool,
-    /// When `names` was last known to be complete, also compared with the bucket.
+    /// When `names` last held all entries of the directory, as confirmed by a comparison with the
+    /// S3 bucket.
     complete: Option<Instant>,
 }
 
-/// Attributes in the cache.
+/// The cached attributes of one inode, with their lease.
 pub(super) struct Known {
     pub(super) attr: Attr,
-    /// Number of the lease.
+    /// The number of the lease under which the attributes are cached.
     number: u64,
     asked: Instant,
     /// The directory and the name under which the inode was last found. Only a hint.
     pub(super) place: Option<(InodeId, Name)>,
 }
 
-/// The state of the lease from one metadata shard. Each shard has its own leader, and so its own
-/// lease.
+/// The state of the client's lease from one metadata shard. Each shard has its own leader, and so
+/// grants its own lease.
 #[derive(Default)]
 struct Grantor {
     epoch: u64,
-    /// Number of the last call.
+    /// The number of the last watch call to this metadata shard.
     call: u64,
-    /// Replies to calls before this one are ignored.
+    /// Replies to watch calls with a lower number are ignored, because the cache was reset since.
     first_call: u64,
     forgotten: u64,
     until: Option<Instant>,
@@ -100,7 +105,7 @@ pub struct Counts {
 /// Metadata that a client may use without a request while its lease lasts.
 #[derive(Default)]
 pub struct Cache {
-    /// By metadata shard.
+    /// The state of the client's lease from each metadata shard, by shard number.
     grantors: BTreeMap<u8, Grantor>,
     pub(super) attrs: HashMap<InodeId, Known>,
     pub(super) dirs: HashMap<InodeId, Dir>,
@@ -108,33 +113,38 @@ pub struct Cache {
     pub(super) open_streak: Streak,
     pub(super) lookup_streak: Streak,
     names: usize,
-    /// Number of shards that share the root, if they reported its attributes together.
+    /// Number of metadata shards whose leases the root directory's cached attributes depend on. 0
+    /// if the shards have not reported those attributes together.
     root_is_of: u8,
     is_full: bool,
-    /// Counts removals from the cache.
+    /// A logical clock that advances each time an inode is dropped from the cache. Comparing it
+    /// with a request's [`Ticket`] shows whether the reply is outdated.
     clock: u64,
     dropped: HashMap<InodeId, u64>,
-    /// For some inodes in `dropped`: the latest lease whose reply came too late to be cached. The
-    /// leader has noted that lease, and forgets it only if this client names it (R84).
+    /// For some inodes in `dropped`: the number of the latest lease whose reply came too late to be
+    /// cached. The leader still has that lease on record, and forgets it only if this client
+    /// reports the number (R84).
     unused: HashMap<InodeId, u64>,
-    /// The number of this client's operations in flight that change an inode. Nothing is cached of
-    /// such an inode.
+    /// For each inode, the number of this client's operations in flight that change it. Replies
+    /// about such an inode are not cached.
     changing: HashMap<InodeId, u32>,
-    /// Replies to requests whose ticket has a lower clock aren't cached.
+    /// Replies are not cached if their request began before the logical `clock` had this value.
     min_ticket_clock: u64,
     counts: Counts,
-    /// All [`Watch`] calls get higher numbers than this.
+    /// The highest [`Watch`] call number that an earlier process of this session may have used.
+    /// This cache numbers its calls above it.
     calls_above: u64,
 }
 
 impl Cache {
-    /// An empty cache for a session whose earlier calls had no higher number than `call`.
+    /// Creates an empty cache for a session in which an earlier process has used watch call numbers
+    /// up to `call`.
     pub fn after(call: u64) -> Self {
         Self { calls_above: call, ..Self::default() }
     }
 
-    /// Makes the next [`Watch`] call to a metadata shard. One at a time; its reply goes to
-    /// [`Self::answered`].
+    /// Builds the next [`Watch`] call to a metadata shard. Only one call per shard may be in
+    /// flight. Pass its reply to [`Self::answered`].
     pub fn watch(&mut self, shard: u8) -> Watch {
         let of = self.grantors.entry(shard).or_default();
         of.call = of.call.max(self.calls_above) + 1;
@@ -144,8 +154,8 @@ impl Cache {
         watch
     }
 
-    /// Takes the reply to a call that was sent at `sent`. Removes recalled inodes from the cache
-    /// before it returns.
+    /// Handles the reply to a watch call that was sent at `sent`: removes the recalled inodes from
+    /// the cache, and extends the lease.
     pub fn answered(&mut self, shard: u8, watch: &Watch, sent: Instant, answer: &WatchReply) {
         let of = self.grantors.entry(shard).or_default();
         if watch.call < of.first_call {
@@ -154,7 +164,8 @@ impl Cache {
         if answer.epoch != of.epoch {
             let (epoch, call, first_call) = (answer.epoch, of.call, of.first_call);
             *of = Grantor { epoch, call, first_call, ..Grantor::default() };
-            // This also clears data of other shards, whose leases go on: it happens rarely.
+            // The shard has a new lease epoch, so all its cached data is invalid. For simplicity
+            // the data of other shards is cleared, too; this happens rarely.
             self.clear();
         }
         if answer.epoch == 0 {
@@ -204,12 +215,13 @@ impl Cache {
         self.counts.resets += 1;
     }
 
-    /// Until when data of a shard is valid.
+    /// The time at which the lease from a metadata shard ends, and with it the validity of all data
+    /// cached from that shard.
     pub fn until(&self, shard: u8) -> Option<Instant> {
         self.grantors.get(&shard)?.until
     }
 
-    /// Attributes, and until when they are valid.
+    /// The cached attributes of an inode, and the time until which they are valid.
     fn attr_until(&self, inode: InodeId) -> Option<(&Attr, Instant)> {
         let known = self.attrs.get(&inode)?;
         let until = match inode {
@@ -224,12 +236,13 @@ impl Cache {
         Some((&known.attr, until?.min(known.asked + age_max)))
     }
 
-    /// Like [`Self::attr`], but not counted as a lookup.
+    /// The cached attributes of an inode, if they are still valid. Unlike [`Self::attr`], this
+    /// counts no hit or miss.
     pub fn good_attr(&self, inode: InodeId, now: Instant) -> Option<&Attr> {
         self.attr_until(inode).filter(|(_, until)| now < *until).map(|(attr, _)| attr)
     }
 
-    /// Attributes, if the cache has valid ones.
+    /// The cached attributes of an inode, if they are still valid. Counts a hit or a miss.
     pub fn attr(&mut self, inode: InodeId, now: Instant) -> Option<Attr> {
         let known = self.good_attr(inode, now).cloned();
         self.count(known)
@@ -257,12 +270,14 @@ impl Cache {
         }
     }
 
-    /// An entry of a directory, or its absence, if the cache knows it.
+    /// Looks up a directory entry in the cache. `Some(None)`: the name is known not to exist.
+    /// `None`: a cache miss.
     pub fn lookup(&mut self, dir: InodeId, name: &[u8], now: Instant) -> Option<Option<Attr>> {
         let entry = self.dirs.get(&dir).and_then(|dir| dir.names.get(name));
         let known = entry.filter(|(_, shard)| self.until(*shard).is_some_and(|until| now < until));
         let known = match known.map(|e| &e.0) {
-            // The attributes may come from another shard, to which the inode moved.
+            // The attributes' own lease is checked, too: the inode may have moved to another
+            // metadata shard than its directory entry.
             Some(Entry::There(inode)) => self.good_attr(*inode, now).cloned().map(Some),
             Some(Entry::Absent(since)) => {
                 (now.saturating_duration_since(*since) < ABSENT_MAX).then_some(None)
@@ -280,7 +295,8 @@ impl Cache {
         known
     }
 
-    /// Notes the time of a request. Must come before the request is sent.
+    /// Returns a [`Ticket`] that marks the start of a request, for storing its reply later. Must be
+    /// called before the request is sent.
     pub fn asks(&self, now: Instant) -> Ticket {
         Ticket { clock: self.clock, at: now }
     }
@@ -294,7 +310,8 @@ impl Cache {
             && !self.changing.contains_key(&inode)
     }
 
-    /// Like [`Self::may_keep`], and notes the lease of a reply that isn't cached.
+    /// Whether a reply may be cached, as in [`Self::may_keep`]. If not, records the reply's lease
+    /// number, so that the client can later tell the leader that this lease is unused.
     fn accepts(&mut self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
         let may_keep = self.may_keep(ticket, lease, inode);
         let is_of_epoch = lease.epoch == self.epoch(shard_of(lease.epoch));
@@ -305,8 +322,8 @@ impl Cache {
         may_keep
     }
 
-    /// The cache's epoch in a metadata shard, which new open leases belong to. 0: the client has no
-    /// lease there.
+    /// The epoch of the client's lease in a metadata shard. New open leases belong to this epoch.
+    /// 0: the client has no lease in that shard.
     pub fn epoch(&self, shard: u8) -> u64 {
         self.grantors.get(&shard).map_or(0, |of| of.epoch)
     }
@@ -320,8 +337,9 @@ impl Cache {
             self.is_full = true;
             return;
         }
-        // If two shards have reported the inode, the later report is right: the other shard has
-        // recalled the inode.
+        // If two metadata shards have reported the inode, the later reply wins, because the inode
+        // has moved and the former shard has recalled it. Within one shard, the higher lease number
+        // wins.
         let is_newer =
             |known: u64| shard_of(known) != shard_of(lease.number) || known < lease.number;
         if self.attrs.get(&attr.inode).is_none_or(|a| is_newer(a.number)) {
@@ -331,8 +349,8 @@ impl Cache {
         }
     }
 
-    /// Caches the attributes of a root that several shards share. They are valid only as long as
-    /// the lease of each shard.
+    /// Caches the attributes of the root directory, which all metadata shards share. The attributes
+    /// are valid only while the lease from every shard is.
     pub fn store_root(&mut self, ticket: Ticket, leases: &[Lease], attr: &Attr) {
         let keeps = |(shard, lease): (u8, &Lease)| {
             shard_of(lease.epoch) == shard && self.may_keep(ticket, *lease, attr.inode)
@@ -376,8 +394,9 @@ impl Cache {
         self.names += usize::from(names.insert(name.to_vec(), entry).is_none());
     }
 
-    /// Caches the entries of a page, as far as the leases allow. `is_all`: they are all entries of
-    /// the directory, and were just compared with the bucket.
+    /// Caches the entries of one page of a directory listing, as far as the leases allow. `is_all`:
+    /// the page has all entries of the directory, and the leader has just compared them with the S3
+    /// bucket.
     pub(super) fn store_page(
         &mut self,
         ticket: Ticket,
@@ -393,7 +412,8 @@ impl Cache {
             self.store_entry(ticket, lease, dir, &e.name, Some(&e.attr));
         }
         if self.accepts(ticket, lease, dir) {
-            // An empty directory counts as a name, so that their number is bounded, too.
+            // Each listed directory counts as one name in the cache's limit. Otherwise the number
+            // of cached empty directories would be unbounded.
             let cached = self.dirs.entry(dir).or_default();
             self.names += usize::from(!std::mem::replace(&mut cached.was_listed, true));
             cached.number = lease.number.max(cached.number);
@@ -406,7 +426,7 @@ impl Cache {
         }
     }
 
-    /// Caches the reply to a request for the page after a name.
+    /// Caches the reply to a request for the page of `dir`'s listing that follows the name `after`.
     pub fn store_listed(&mut self, ticket: Ticket, dir: InodeId, after: &[u8], page: &LeasedPage) {
         let is_all = page.compared && page.end && after.is_empty();
         self.store_page(ticket, page.lease, dir, &page.entries, is_all);
@@ -423,7 +443,8 @@ impl Cache {
         })
     }
 
-    /// All entries of a directory, if the cache has them, and they are at most `limit`.
+    /// All entries of a directory, if the cache has its complete listing, and the listing has at
+    /// most `limit` entries.
     pub fn listing(&mut self, dir: InodeId, limit: usize, now: Instant) -> Option<Vec<DirEntry>> {
         let names = self.dirs.get(&dir).filter(|_| self.is_listed(dir, now)).map(|dir| &dir.names);
         let entry = |(name, (entry, _)): (&Name, &(Entry, u8))| {
@@ -437,7 +458,8 @@ impl Cache {
         self.count(entries)
     }
 
-    /// Makes sure that replies to earlier requests for this inode aren't cached.
+    /// Records that an inode was dropped from the cache, so that replies to earlier requests about
+    /// the inode aren't cached.
     pub(super) fn note_drop(&mut self, inode: InodeId) {
         self.clock += 1;
         if self.dropped.len() >= DROPPED_MAX {
@@ -448,7 +470,8 @@ impl Cache {
         self.dropped.insert(inode, self.clock);
     }
 
-    /// Removes an inode. Returns the number of the latest lease on it.
+    /// Removes an inode's attributes, directory entries and cached open lease from the cache.
+    /// Returns the number of the latest lease on the inode.
     fn drop_inode(&mut self, inode: InodeId) -> Option<u64> {
         self.note_drop(inode);
         self.withdraw(inode);
@@ -468,7 +491,7 @@ impl Cache {
         Some(dir.number)
     }
 
-    /// The inode of a cached name, even if the name is no longer valid.
+    /// The inode that a cached name points to, even if the name's lease has ended.
     pub fn remembers(&self, dir: InodeId, name: &[u8]) -> Option<InodeId> {
         match self.dirs.get(&dir)?.names.get(name)?.0 {
             Entry::There(inode) => Some(inode),
@@ -476,14 +499,16 @@ impl Cache {
         }
     }
 
-    /// Whether a directory had an entry when it was cached.
+    /// Whether the cache has at least one existing entry of the directory, even under a lease that
+    /// has ended.
     pub fn has_entry(&self, dir: InodeId) -> bool {
         let exists = |(entry, _): &(Entry, u8)| matches!(entry, Entry::There(_));
         self.dirs.get(&dir).is_some_and(|dir| dir.names.values().any(exists))
     }
 
-    /// Removes the inodes that an operation is about to change. Returns those that were cached, for
-    /// the operation to list, so that the leader needn't recall them.
+    /// Removes from the cache the inodes that an operation is about to change. Returns the inodes
+    /// that were cached, with their lease numbers. The operation's request lists them, so that the
+    /// leader needn't recall them.
     pub fn forgets(&mut self, inodes: &[InodeId]) -> Vec<(InodeId, u64)> {
         inodes.iter().filter_map(|i| Some((*i, self.drop_inode(*i)?))).collect()
     }
@@ -508,16 +533,18 @@ impl Cache {
         Some((latest, keeps))
     }
 
-    /// Caches nothing more of an inode until [`Self::end_change`]. Must follow the removal of what
-    /// an operation changes. Returns the entry for the operation's `recall_exempt` list: the
-    /// promise holds in the present epoch of `shard`.
+    /// Stops caching an inode until [`Self::end_change`], because an operation of this client is
+    /// about to change it. The inode's entries must have been removed already. Returns the entry
+    /// for the request's `recall_exempt` list, which tells the leader that no recall is needed in
+    /// the current epoch of `shard`.
     pub fn begin_change(&mut self, inode: InodeId, shard: u8) -> (InodeId, u64) {
         *self.changing.entry(inode).or_default() += 1;
         (inode, self.epoch(shard))
     }
 
-    /// Ends an operation's [`Self::begin_change`] for all its inodes. `store` caches its reply. If
-    /// the operation may still be applied, [`Self::reset`] must come first.
+    /// Lets the inodes of a finished operation be cached again, after [`Self::begin_change`].
+    /// `store` caches the operation's reply. If the operation got no reply and may still be
+    /// applied, [`Self::reset`] must be called first.
     pub fn end_change(&mut self, inodes: &[InodeId], store: impl FnOnce(&mut Self)) {
         for inode in inodes {
             if let Some(others @ 1..) = self.changing.remove(inode).map(|all| all - 1) {
@@ -525,7 +552,8 @@ impl Cache {
             }
         }
         store(self);
-        // A query that is still in flight may have been answered before the change.
+        // A query that is still in flight may have been answered before the change, so its reply
+        // must not be cached.
         inodes.iter().for_each(|inode| self.note_drop(*inode));
     }
 
@@ -534,7 +562,7 @@ impl Cache {
         self.grantors.entry(shard).or_default().epoch = epoch;
     }
 
-    /// Statistics so far.
+    /// The cache's hits, misses, recalls and resets so far.
     pub fn counts(&self) -> Counts {
         self.counts
     }

@@ -13,7 +13,7 @@ use ebb_metaplane_protocol::query::{DirEntry, LeasedFile};
 use std::time::{Duration, Instant};
 
 /// Maximum number of cached open leases. A file with inline data counts once more for each KiB of
-/// it. A session may have twice as many open leases in all.
+/// that data. The leader allows a session twice as many open leases in all.
 const CACHED_LEASES_MAX: usize = 32_768;
 /// Maximum age of a cached open lease.
 const CACHED_LEASE_AGE_MAX: Duration = Duration::from_secs(60);
@@ -21,48 +21,52 @@ const CACHED_LEASE_AGE_MAX: Duration = Duration::from_secs(60);
 pub(super) struct CachedOpenLease {
     grant: SignedGrant,
     lease: Lease,
-    /// When the leader last compared the file with its object.
+    /// When the leader last compared the file with its object in S3.
     compared: Instant,
     /// The time of the last open. `None`: the file was only prefetched.
     pub(super) opened: Option<Instant>,
 }
 
-/// One use of an open lease, by an open. It must be ended with [`Cache::end_lease_use`].
+/// A file that was opened under an open lease. The open counts as one use of the lease, which must
+/// be ended with [`Cache::end_lease_use`].
 #[derive(Debug)]
 pub struct LeasedOpen {
     /// The file's attributes and grant.
     pub file: LeasedFile,
-    /// The lease whose number the open lease has.
+    /// The epoch and number under which the leader granted the open lease.
     pub lease: Lease,
-    /// For [`Cache::may_use_open_lease`].
+    /// Marks the time of the open, so that [`Cache::may_use_open_lease`] can detect a later recall.
     pub ticket: Ticket,
 }
 
-/// A client's open leases, and the returns that it has not reported yet.
+/// A client's open leases, and the leases that it has stopped using but not yet reported to the
+/// leader.
 #[derive(Default)]
 pub(super) struct OpenLeases {
-    /// For each file: the number of uses, and the highest number of its open leases. If two
-    /// metadata shards have granted one, only one shard gets the return; the other has to recall
-    /// its lease.
+    /// For each file: the number of uses of its open lease, and the highest lease number that was
+    /// granted for it. If two metadata shards have granted a lease on the file, only one shard is
+    /// told of the return; the other has to recall its lease.
     files: HashMap<InodeId, (usize, u64)>,
     pub(super) cached: Recent<CachedOpenLease>,
-    /// Returns that are not reported yet. The list is bounded: the leader has noted each of these
-    /// open leases, and grants no more while it has many.
+    /// The open leases (inode and lease number) whose return the next watch call reports. The list
+    /// is bounded, because the leader grants no more open leases while it has too many on record.
     returned: Vec<(InodeId, u64)>,
-    /// For each metadata shard: the epoch that [`Cache::settled`] has noted.
+    /// For each metadata shard: the leader epoch to which all open leases in use are known to
+    /// belong ([`Cache::settled`]).
     settled: HashMap<u8, u64>,
     #[cfg(test)]
     pub(super) uses_replies_from_before_a_return: bool,
 }
 
 impl Cache {
-    /// Begins a use of the open lease with this number.
+    /// Counts one more use of the inode's open lease, which has the lease number `number`.
     pub fn begin_lease_use(&mut self, inode: InodeId, number: u64) {
         let (uses, latest) = self.open_leases.files.entry(inode).or_default();
         (*uses, *latest) = (*uses + 1, number.max(*latest));
     }
 
-    /// Ends a use: the file was closed, or has a handle in the log.
+    /// Ends one use of the inode's open lease, because the file was closed or has got a handle.
+    /// After the last use, the lease is returned.
     pub fn end_lease_use(&mut self, inode: InodeId) {
         let Some((uses, number)) = self.open_leases.files.get_mut(&inode) else { return };
         *uses -= 1;
@@ -76,7 +80,7 @@ impl Cache {
             return;
         }
         // The return also ends open leases with lower numbers, whose replies may still be in
-        // flight.
+        // flight. Those replies must not be cached.
         self.note_drop(inode);
     }
 
@@ -118,7 +122,8 @@ impl Cache {
     /// compared with its object within `age_max`.
     pub(super) fn has_cached_lease(&self, inode: InodeId, now: Instant, age_max: Duration) -> bool {
         let is_good = |(cached, attr): (&CachedOpenLease, &Attr)| {
-            // Other tools can't change the file of a job.
+            // Other S3 tools can't change a file in a job, so such a file needs no recent
+            // comparison with the bucket.
             attr.in_job || now.saturating_duration_since(cached.compared) < age_max
         };
         self.open_leases.cached.get(inode).zip(self.good_attr(inode, now)).is_some_and(is_good)
@@ -155,8 +160,8 @@ impl Cache {
         self.good_attr(inode, now)
     }
 
-    /// Opens a file right after [`Self::store_leased_file`] has cached it, however long the request
-    /// took.
+    /// Opens a file under the lease that [`Self::store_leased_file`] has just cached. Unlike
+    /// [`Self::open_cached`], this checks no ages, so it also works after a slow request.
     pub fn open_fetched(&mut self, file: LeasedFile, now: Instant) -> Option<LeasedOpen> {
         let cached = self.open_leases.cached.get_mut(file.attr.inode)?;
         cached.opened = Some(now);
@@ -165,9 +170,11 @@ impl Cache {
         Some(LeasedOpen { file, lease, ticket: self.asks(now) })
     }
 
-    /// Notes that a listing has compared these files with their objects.
+    /// Records that the leader has compared the files of a listing with their S3 objects at the
+    /// time `at`. That prolongs the use of their cached open leases.
     pub(super) fn compared(&mut self, entries: &[DirEntry], at: Instant) {
-        // The object of a file with several names may be in another directory.
+        // Files with several hard links are skipped: their S3 object may be in another directory,
+        // which the listing has not compared.
         for attr in entries.iter().map(|entry| &entry.attr).filter(|attr| attr.nlink == 1) {
             if let Some(cached) = self.open_leases.cached.get_mut(attr.inode) {
                 cached.compared = cached.compared.max(at);
@@ -188,35 +195,40 @@ impl Cache {
         dropped.into_iter().for_each(|inode| self.end_lease_use(inode));
     }
 
-    /// Handles the leader's recalls of open leases, each with its number. Files that aren't in use
-    /// are returned.
+    /// Handles the leader's recall of open leases, each given by inode and lease number. The leases
+    /// on files that aren't open are returned.
     pub fn wanted(&mut self, files: &[(InodeId, u64)]) {
         for &(inode, number) in files {
             self.begin_lease_use(inode, number);
-            // The file may still have its name, and so a cached open lease (R143).
+            // A recall doesn't always mean that the file was unlinked (R143), so a cached open
+            // lease may still exist. It is dropped, or the lease would never be returned.
             self.withdraw(inode);
             self.end_lease_use(inode);
         }
     }
 
-    /// Notes that all open leases in use from the metadata shard of `epoch` belong to that epoch.
+    /// Records that all open leases in use from one metadata shard belong to its leader epoch
+    /// `epoch`: none of an earlier leader is left.
     pub fn settled(&mut self, epoch: u64) {
         self.open_leases.settled.insert(shard_of(epoch), epoch);
     }
 
-    /// Whether [`Self::settled`] has noted this epoch.
+    /// Whether all open leases in use from the metadata shard of `epoch` are known to belong to
+    /// that epoch ([`Self::settled`]).
     pub fn is_settled(&self, epoch: u64) -> bool {
         self.open_leases.settled.get(&shard_of(epoch)) == Some(&epoch)
     }
 
-    /// Puts the returns of a call that got no reply back, so that the next call reports them.
+    /// Takes back the lease returns of a watch call that got no reply, so that the next watch call
+    /// reports them.
     pub fn not_sent(&mut self, watch: &Watch) {
         self.open_leases.returned.extend_from_slice(&watch.returned);
     }
 }
 
 impl OpenLeases {
-    /// Adds the returns to a call that is about to be sent to a metadata shard.
+    /// Moves the unreported returns of open leases for a metadata shard into the watch call that is
+    /// about to be sent there.
     pub(super) fn add_returns(&mut self, shard: u8, watch: &mut Watch) {
         let own = self.returned.extract_if(.., |(_, number)| shard_of(*number) == shard);
         watch.returned = own.take(RETURNED_MAX).collect();

@@ -1,5 +1,6 @@
-//! A table by inode that is bounded in weight and in age. It needs no queue: it has a young and an
-//! old half, and drops the whole old half at once.
+//! A cache by inode whose total weight (such as bytes) and whose entries' age are bounded. It needs
+//! no LRU list: new entries go into a young half, and the old half is dropped at once when the
+//! young half is full.
 
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
@@ -9,9 +10,10 @@ use std::time::{Duration, Instant};
 pub struct Recent<V> {
     young: HashMap<InodeId, V>,
     old: HashMap<InodeId, V>,
-    /// The total weight of the values that were inserted into the young half.
+    /// The total weight, in the caller's unit, of the values that were inserted into the `young`
+    /// map.
     weight: usize,
-    /// When the young half began.
+    /// When the `young` map was last emptied.
     since: Option<Instant>,
 }
 
@@ -47,8 +49,8 @@ impl<V> Recent<V> {
         earlier.or_else(|| self.old.remove(&inode))
     }
 
-    /// Drops the old half, if the young half has reached half of `weight_max` or of `age_max`.
-    /// Returns the inodes that were dropped.
+    /// Evicts the `old` map, if the `young` map has reached half of `weight_max` or half of
+    /// `age_max`. The young entries then become the old ones. Returns the evicted inodes.
     pub fn trim(&mut self, now: Instant, weight_max: usize, age_max: Duration) -> Vec<InodeId> {
         let age = now.saturating_duration_since(*self.since.get_or_insert(now));
         if self.weight < weight_max / 2 && age < age_max / 2 {

@@ -1,9 +1,10 @@
 //! Writes at the current end of a file (O_APPEND, docs/change/PROTOCOL.md, R71).
 //!
-//! The client claims the end of the file. While it has the claim, no other client appends,
-//! truncates, or opens the file for writing, so it knows where the file ends. It keeps the claim
-//! while it appends, so only the first write needs a request. If other clients write the file, too,
-//! it returns the claim after each write.
+//! To append, the client first *claims the end* of the file at the leader. While the client has
+//! this claim, no other client appends, truncates, or opens the file for writing, so the client
+//! knows the file's end offset. The client keeps the claim while it appends, so only the first
+//! write needs a request. If other clients have the file open for writing, too, the claim is
+//! returned after each write.
 
 use crate::Result;
 use crate::base::deadline::lock_until;
@@ -16,7 +17,7 @@ use ebb_metaplane_protocol::{FsError, Op};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A claim to the end of a file.
+/// The exclusive right to append to a file, which the leader has given to this client.
 pub(crate) struct Claim {
     /// Epoch of the session that has the claim.
     epoch: u64,
@@ -24,8 +25,8 @@ pub(crate) struct Claim {
     used: Instant,
     /// Other clients have the file open for writing.
     is_shared: bool,
-    /// Other clients may have moved the end since the metadata plane reported it. The next append
-    /// asks for the end again.
+    /// Whether other clients may have changed the file's size since the metadata plane reported it.
+    /// If so, the next append asks for the size again.
     is_old: bool,
 }
 
@@ -35,29 +36,32 @@ impl Claim {
         Self { epoch, since: now, used: now, is_shared, is_old: false }
     }
 
-    /// A claim that comes with an open. If other clients write the file, they may move its end
-    /// before the first append, so that append asks again (R71).
+    /// Creates the append claim that comes with the reply to an open. If other clients write the
+    /// file, they may change its size before the first append, so that append asks for the size
+    /// again (R71).
     pub(crate) fn of_open(epoch: u64, is_shared: bool) -> Self {
         Self { is_old: is_shared, ..Self::new(epoch, is_shared) }
     }
 }
 
-/// A write that went to the end of its file.
+/// The result of an append that was copied into the write buffer.
 #[derive(Debug)]
 pub struct Appended {
-    /// The offset of its first byte.
+    /// The file offset at which the appended data begins.
     pub offset: u64,
-    /// Segments that must be sent now.
+    /// The buffered segments that this append has made ready. Dropping the value sends them.
     pub unsent: Unsent,
 }
 
 impl InodeState {
-    /// Whether this client knows the file's end, and no other client can change it.
+    /// Whether this client has a current claim to append in the session of `epoch`: it knows the
+    /// file's end offset, and no other client can change that.
     fn has_end(&self, epoch: u64) -> bool {
         self.end_claim.as_ref().is_some_and(|c| c.epoch == epoch && !c.is_old)
     }
 
-    /// Whether to return the claim: it is older than `age`, or was not used for `idle`.
+    /// Whether the claim to append should be returned to the leader: the claim is older than `age`,
+    /// or was not used for `idle`.
     pub(crate) fn is_end_due(&self, age: Duration, idle: Duration) -> bool {
         self.end_claim
             .as_ref()
@@ -66,7 +70,8 @@ impl InodeState {
 }
 
 impl OpenInode {
-    /// Copies a write to the file's end into the buffer, if that needs no waiting. Never blocks.
+    /// Copies `data` into the write buffer at the file's end offset, if that needs no waiting.
+    /// Never blocks. `Ok(None)`: nothing was copied.
     pub(crate) fn try_append(self: &Arc<Self>, data: &[u8]) -> Result<Option<Appended>> {
         if let Some(offset) = crate::journal::call::replayed_write_offset() {
             return Ok(Some(Appended { offset, unsent: Unsent::new(self, Vec::new()) }));
@@ -95,7 +100,8 @@ impl OpenInode {
         Ok(Some(Appended { offset, unsent: Unsent::new(self, ready) }))
     }
 
-    /// Claims the end of the file, unless this client already has the claim.
+    /// Asks the leader for the exclusive right to append to the file, unless this client already
+    /// has that claim.
     pub(crate) async fn claim_end(self: &Arc<Self>) -> Result<()> {
         let deadline = self.shared.cluster.deadline();
         let ending = self.shared.end_claim_lock(self.id);
@@ -104,7 +110,8 @@ impl OpenInode {
         if self.state().has_end(epoch) {
             return Ok(());
         }
-        // The metadata plane knows the true end only after this client's writes are committed.
+        // The leader's reply has the file's true size only if this client's earlier writes are
+        // committed.
         self.drain().await;
         self.commit().await?;
         let (opened, epoch) = self
@@ -118,7 +125,7 @@ impl OpenInode {
         Ok(())
     }
 
-    /// Returns the claim, after all writes are committed.
+    /// Commits all writes, and then gives the exclusive right to append back to the leader.
     pub(crate) async fn return_end(self: &Arc<Self>) -> Result<()> {
         let deadline = self.shared.cluster.deadline();
         let ending = self.shared.end_claim_lock(self.id);
@@ -128,13 +135,15 @@ impl OpenInode {
         let committed = self.commit().await;
         let current = self.shared.inode(self.id);
         if current.is_some_and(|i| !Arc::ptr_eq(&i, self) && i.state().end_claim.is_some()) {
-            // This inode's object was replaced. The claim now belongs to the new inode.
+            // The file's S3 object was replaced, and the file was opened again. The claim to append
+            // now belongs to that newer open inode, so it is not returned.
             return committed;
         }
         let op =
             Op::Lock { inode: self.id, file: NO_FILE, lock: end(LockMode::Unlock), wait: false };
         match self.shared.cluster.mutate_by(op, Some(claim.epoch), deadline).await {
-            // The claim ended with the session, or with the last handle.
+            // These errors count as success: the claim to append has already ended, with the
+            // session or with the file's last handle.
             Ok(_) | Err(ClientError::Fs(FsError::SessionExpired | FsError::Stale)) => committed,
             Err(e) => committed.and(Err(e)),
         }
@@ -152,8 +161,8 @@ impl OpenInode {
 }
 
 impl Shared {
-    /// Returns the inode's claim if it is old, or was not used for one `tick`, because other
-    /// clients may wait for it.
+    /// Returns the inode's claim to append if the claim is old, or was not used for one `tick`.
+    /// Other clients may be waiting for it.
     pub(crate) fn return_end_if_due(&self, inode: &Arc<OpenInode>, tick: Duration) {
         if inode.state().is_end_due(self.cluster.config.write_age_max, tick) {
             inode.return_end_soon();

@@ -1,5 +1,5 @@
-//! The written data of one file that is not acknowledged yet. Has no clock, and does no I/O
-//! except for its copy in the journal.
+//! The write buffer of one file: written data that no data node has acknowledged yet. This module
+//! reads no clock, and does no I/O except for its copy in the journal.
 //!
 //! There are two sets of ranges. *Dirty* segments collect writes. They are disjoint, none crosses a
 //! multiple of the segment size, and contiguous writes are merged. Segments *in flight* are being
@@ -14,14 +14,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// A segment's number. Later segments have larger ones.
+/// The number of a segment (a contiguous range of buffered bytes) within one file's write buffer.
+/// Later segments have larger numbers.
 pub(crate) type SegmentId = u64;
 
-/// Limit of dirty segments in one file, because each has its own overhead. Beyond the limit all of
-/// them are sent.
+/// Maximum number of unsent segments in one file's write buffer, because each segment has its own
+/// overhead. Beyond this, all segments are sent.
 const DIRTY_SEGMENTS_MAX: usize = 1024;
-/// If a segment's first write is this long, more writes will probably follow. So the segment is
-/// allocated at its full size.
+/// If the first write into a segment has at least this many bytes, more writes will probably
+/// follow. So the segment's memory is allocated at its full size.
 const STREAM_BYTES: usize = 256 << 10;
 
 struct Dirty {
@@ -35,11 +36,13 @@ struct InFlight {
     id: SegmentId,
     data: Bytes,
     copy: Option<JournalCopy>,
-    /// The sequence number under which an earlier process may have sent the segment.
+    /// The sequence number under which the mount's previous server process may already have sent
+    /// this segment. The segment is sent again under the same number.
     inherited: Option<Ticket>,
 }
 
-/// A segment in the journal.
+/// The journal's copy of one segment of the write buffer: its record, and the extent with its
+/// bytes.
 pub(crate) struct JournalCopy {
     pub(crate) saved: SavedSegment,
     pub(crate) entry: Entry,
@@ -56,17 +59,19 @@ impl JournalCopy {
     }
 }
 
-/// The dirty and in-flight segments of one file, each by its offset in the file.
+/// The write buffer of one file: its unsent ("dirty") segments and its segments in flight, each
+/// keyed by file offset.
 pub(crate) struct WriteBuffer {
     segment_bytes: u64,
     dirty: BTreeMap<u64, Dirty>,
     in_flight: BTreeMap<u64, InFlight>,
     next_id: SegmentId,
-    /// Dirty segments up to this number are *due*: they are sent although they are not full.
+    /// Unsent segments up to this number are sent as soon as possible, even if they are not full.
     due_upto: SegmentId,
-    /// Set by [`Self::keep_first_write`].
+    /// Whether the file's first short write stays in the buffer instead of being sent at once,
+    /// because it may become inline data.
     keeps_first_write: bool,
-    /// The journal, and the number of the open inode in it.
+    /// The mount's journal, and the number that identifies this open inode in the journal.
     journal: Option<(Arc<Journal>, u64)>,
 }
 
@@ -100,11 +105,12 @@ impl WriteBuffer {
         grown
     }
 
-    /// Copies a write that crosses no multiple of the segment size. `boundary` is the next
-    /// multiple.
+    /// Copies a write that lies within one segment-sized block of the file. `boundary` is the end
+    /// offset of that block. Returns the bytes by which the buffer grew.
     fn write_within(&mut self, start: u64, data: &[u8], boundary: u64, now: Instant) -> usize {
         let end = start + data.len() as u64;
-        // The segment that starts at or before the write, if the write overlaps or continues it.
+        // Finds the unsent segment that starts at or before this write, and that the write overlaps
+        // or continues.
         let before = self
             .dirty
             .range_mut(..=start)
@@ -163,7 +169,8 @@ impl WriteBuffer {
                 let at = (start - first) as usize;
                 joined[at..at + data.len()].copy_from_slice(data);
                 let grown = joined.len() - old;
-                // `parts` is dropped after this insert, so the journal always has the bytes.
+                // The old segments (`parts`) are dropped only after the merged segment is inserted,
+                // so the journal has the bytes at every moment.
                 self.insert(first, joined, created);
                 grown
             }
@@ -195,9 +202,10 @@ impl WriteBuffer {
         self.next_id - 1
     }
 
-    /// Restores the segments of an earlier process into an empty buffer. Bytes from `end` on belong
-    /// to a write that has not returned, and are dropped. Returns the segments that must be sent
-    /// now, and the total size of all restored segments.
+    /// Restores the journaled segments of the mount's previous server process into an empty buffer.
+    /// Bytes from the offset `end` on belong to a write call that had not returned, and are
+    /// dropped. Returns the segments that must be sent now, and the total size of all restored
+    /// segments.
     pub(crate) fn inherit(
         &mut self,
         mut copies: Vec<JournalCopy>,
@@ -234,14 +242,15 @@ impl WriteBuffer {
                 self.dirty.insert(start, Dirty { id, data, created: now, copy });
             }
         }
-        // Segments that already have a sequence number go first, because a node's window of
-        // sequence numbers may wait for them.
+        // Segments that already have a sequence number are sent first. A data node remembers only a
+        // limited range of sequence numbers, so it may hold back newer writes until these have
+        // arrived.
         ready.sort_by_key(|(is_new, ..)| *is_new);
         Ok((ready.into_iter().map(|(_, start, data)| (start, data)).collect(), bytes))
     }
 
-    /// The sequence number under which an in-flight segment is sent. The ticket must live until
-    /// [`Self::complete`].
+    /// Returns the sequence number for sending the in-flight segment at the offset `start`, and
+    /// records the number in the journal. The ticket must live until [`Self::complete`].
     pub(crate) fn ticket(&mut self, start: u64, sequences: &Sequencer) -> Ticket {
         let Some(in_flight) = self.in_flight.get_mut(&start) else { return sequences.begin() };
         let ticket = in_flight.inherited.take().unwrap_or_else(|| sequences.begin());
@@ -251,9 +260,9 @@ impl WriteBuffer {
         ticket
     }
 
-    /// Makes the file's very first segment due at once if it is short. Most new files are written
-    /// in one call and then closed. This way their data is sent while the program still sets times
-    /// and modes. Later writes are collected as usual.
+    /// Marks the file's very first segment for sending at once, if the segment is short. Most new
+    /// files are written in one call and then closed. This way their data is sent while the program
+    /// still sets times and modes. Later writes are collected as usual.
     pub(crate) fn send_first_write_early(&mut self) {
         let first = self.next_id == 2 && self.due_upto == 0 && !self.keeps_first_write;
         if first && self.dirty.values().all(|d| d.data.len() < STREAM_BYTES) {
@@ -261,18 +270,21 @@ impl WriteBuffer {
         }
     }
 
-    /// Turns [`Self::send_first_write_early`] off, for a file whose bytes may become inline data.
+    /// Turns [`Self::send_first_write_early`] off. Used for a new file whose bytes may be sent as
+    /// inline data instead.
     pub(crate) fn keep_first_write(&mut self) {
         self.keeps_first_write = true;
     }
 
-    /// Makes all buffered data due. Returns the mark for [`Self::pending_upto`].
+    /// Marks all buffered segments for sending, even those that aren't full. Returns the newest
+    /// segment's number, for [`Self::pending_upto`].
     pub(crate) fn make_due(&mut self) -> SegmentId {
         self.due_upto = self.next_id - 1;
         self.due_upto
     }
 
-    /// Makes everything due if a segment is older than `limit`.
+    /// Marks all buffered segments for sending, if any unsent segment was created at or before
+    /// `limit`. Returns whether that was so.
     pub(crate) fn make_due_if_older(&mut self, limit: Instant) -> bool {
         let old = self.dirty.values().any(|d| d.created <= limit);
         if old {
@@ -281,8 +293,8 @@ impl WriteBuffer {
         old
     }
 
-    /// Takes the dirty segments that may be sent now: they are full or due, and overlap no segment
-    /// in flight. They count as in flight from now on.
+    /// Takes the unsent segments that may be sent now: those that are full or marked for sending,
+    /// and overlap no segment in flight. They count as in flight from now on.
     pub(crate) fn take_ready(&mut self) -> Vec<(u64, Bytes)> {
         let mut out = Vec::new();
         let ready: Vec<u64> = self
@@ -321,7 +333,7 @@ impl WriteBuffer {
         self.in_flight.remove(&start).map_or(0, |f| f.data.len())
     }
 
-    /// Whether any segment up to `mark` is still in the buffer.
+    /// Whether a segment with a number up to `mark` is still unsent or in flight.
     pub(crate) fn pending_upto(&self, mark: SegmentId) -> bool {
         self.dirty.values().any(|d| d.id <= mark) || self.in_flight.values().any(|f| f.id <= mark)
     }
@@ -331,7 +343,8 @@ impl WriteBuffer {
         self.in_flight.is_empty()
     }
 
-    /// The bytes of the dirty segments from offset 0 on, with zeros in the gaps.
+    /// The file's content according to the unsent segments: their bytes from offset 0 on, with
+    /// zeros in the gaps.
     pub(crate) fn whole(&self) -> Vec<u8> {
         let mut all = Vec::with_capacity(self.end() as usize);
         for (start, segment) in &self.dirty {
@@ -351,14 +364,15 @@ impl WriteBuffer {
         self.dirty.is_empty() && self.in_flight.is_empty()
     }
 
-    /// One past the last buffered byte, 0 for none.
+    /// The end offset (exclusive) of the buffered data in the file. 0 if the buffer is empty.
     pub(crate) fn end(&self) -> u64 {
         let dirty = self.dirty.last_key_value().map_or(0, |(s, d)| s + d.data.len() as u64);
         let in_flight = self.in_flight.last_key_value().map_or(0, |(s, f)| s + f.data.len() as u64);
         dirty.max(in_flight)
     }
 
-    /// Buffered bytes within a range, to be copied over a node's reply. Later entries win.
+    /// The buffered bytes within `start..end`, as pairs of offset and data. A read copies them over
+    /// the data node's reply, in this order: later pairs are newer.
     pub(crate) fn overlay(&self, start: u64, end: u64) -> Vec<(u64, Bytes)> {
         let mut out = Vec::new();
         // The segments of each map are disjoint, so the search can stop at the first one that ends

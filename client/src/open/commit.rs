@@ -1,5 +1,5 @@
-//! Commits: at fsync and close the client reports its writes to the metadata plane (PROTOCOL §4).
-//! Also truncates.
+//! Commits and truncates of open files. At fsync and close, a *commit* reports the new size and
+//! times of a written file to the metadata plane (PROTOCOL §4).
 
 use crate::Result;
 use crate::base::deadline::lock_until;
@@ -18,14 +18,16 @@ use std::sync::Arc;
 use std::time::Instant;
 
 impl OpenInode {
-    /// The commit that is due, and the number of changes in it. `None` if there is none.
+    /// Builds the commit of the inode's uncommitted changes. Also returns the inode's change count,
+    /// up to which this commit covers. `None`: nothing to commit.
     fn pending_commit(&self) -> Option<(CommitWrite, u64)> {
         self.state().pending_commit()
     }
 
-    /// Sends an operation that commits the first `changes` changes, in the session of `epoch`. The
-    /// ticket must live until the inode's state has the result. If this process dies before that,
-    /// the next server uses the ticket to learn whether the commit was made.
+    /// Sends `op`, which commits the inode's first `changes` changes, in the session of `epoch`.
+    /// The returned ticket (the request's sequence number) must live until the result is stored in
+    /// the inode's state. If this process dies before that, the mount's next server process uses
+    /// the ticket to learn whether the commit was made.
     async fn send_commit(
         &self,
         op: &Op,
@@ -47,19 +49,22 @@ impl OpenInode {
         state.committed_changes = state.committed_changes.max(changes);
     }
 
-    /// The object was replaced, so uncommitted changes are lost. Each handle reports that once.
+    /// Records that a commit has failed because the file's S3 object was replaced. The uncommitted
+    /// changes are lost, and each handle reports that once.
     fn lost(&self, commit: &CommitWrite) {
         self.mark_stale();
         self.remove_pending(commit, u64::MAX);
         self.state().fail(ClientError::Stale);
     }
 
-    /// Removes the changes in `done` from the pending ones, except values that have changed again
-    /// since. `changes` is the number of changes that `done` included.
+    /// Removes what the commit `done` has included from the inode's uncommitted changes. Values
+    /// that have changed again since stay. `changes` is the inode's change count when the commit
+    /// was built.
     fn remove_pending(&self, done: &CommitWrite, changes: u64) {
         let mut state = self.state();
-        // If a write was acknowledged after this commit began, the last end stays pending. The next
-        // commit needs an end, because that tells readers of the write (R153).
+        // If a write was acknowledged after this commit began, the newest end offset stays
+        // uncommitted. The next commit must carry an end offset, because only that tells readers
+        // that the bytes have changed (R153).
         let still_pending =
             state.ends.keys().next_back().copied().filter(|_| state.last_ack > changes);
         for (generation, end) in done.ends.iter().filter(|(of, _)| Some(*of) != still_pending) {
@@ -94,17 +99,17 @@ impl OpenInode {
         state.uncommitted_since = state.uncommitted().then(Instant::now);
     }
 
-    /// Commits all changes that were recorded before this call: the ends and times of acknowledged
-    /// writes, and deferred attribute changes. Concurrent callers share one commit, if it began
-    /// after the last of them arrived.
+    /// Commits all changes that were recorded before this call: the end offsets and times of
+    /// acknowledged writes, and deferred attribute changes. Concurrent callers share one commit, if
+    /// that commit began after all of them had arrived.
     pub(crate) async fn commit(self: &Arc<Self>) -> Result<()> {
         let wanted = self.state().changes;
         let deadline = self.shared.cluster.deadline();
         let _guard = lock_until(&self.committing, deadline).await?;
         let covered = {
             let state = self.state();
-            // A new file's first commit runs even if it is empty, because it ends the time in which
-            // attribute changes are deferred.
+            // A new file's first commit runs even without changes, because it clears `is_new`.
+            // Otherwise attribute changes would still be deferred after the close.
             !state.is_new && state.committed_changes >= wanted
         };
         if covered { Ok(()) } else { self.commit_locked(deadline).await }
@@ -132,8 +137,8 @@ impl OpenInode {
             let lost = state.stale && state.uncommitted();
             return if lost { Err(ClientError::Stale) } else { Ok(()) };
         };
-        // The commit needs an open handle of the session in which it is sent. If the old session
-        // has expired, a new handle is opened first (PROTOCOL §5).
+        // The commit needs a handle that is open in the current session. If the session expires
+        // meanwhile, the next attempt opens a new handle (PROTOCOL §5).
         for _ in 0..3 {
             let remote = self.live_handle(true, deadline).await.inspect_err(|e| {
                 if matches!(e, ClientError::Stale) {
@@ -149,15 +154,16 @@ impl OpenInode {
                     _,
                 )) => {
                     self.state().is_write_through |= matches!(reply, OpReply::WriteThrough(_));
-                    // The new attributes are stored before the pending changes are removed. So a
-                    // `stat` in between still sees the changes.
+                    // The reply's attributes are stored before the uncommitted changes are cleared.
+                    // In the other order, a `stat` in between would see neither.
                     self.state().update_attr(attr);
                     self.committed(&commit, changes);
                     return Ok(());
                 }
                 Ok(_) => return Err(ClientError::Metadata("no attributes in the reply".into())),
                 Err(ClientError::Fs(FsError::SessionExpired)) => {}
-                // This error is about the new name. The file itself is still valid.
+                // For a publish, `NotFound` is about the target name or its directory. The file
+                // itself is still valid, so it is not marked as stale.
                 Err(e @ ClientError::Fs(FsError::NotFound)) if matches!(op, Op::Publish(_)) => {
                     return Err(e);
                 }
@@ -190,7 +196,8 @@ impl OpenInode {
     /// the buffered data is sent now, and the close has less to wait for.
     pub(crate) fn defer_attrs(self: &Arc<Self>, set: SetAttr) -> bool {
         let mut state = self.state();
-        // The close of a file that is open under a lease commits nothing.
+        // If the file is open only under leases, no commit follows at the close, so deferred
+        // changes would never be sent.
         if !state.can_defer_attrs() || state.phases.values().all(Phase::is_leased) {
             return false;
         }
@@ -201,7 +208,8 @@ impl OpenInode {
             TimeChange::Now => TimeChange::At(crate::base::now()),
             at => at,
         };
-        // Applied in their order: a mode that is set after the owner stays as it is.
+        // The changes are merged as if applied in order: a later chown clears the set-ID bits of an
+        // earlier deferred mode, but not those of a mode that is set afterwards.
         state.set.mode =
             state.set.mode.map(|mode| set.mode_over(mode, FileKind::File)).or(set.mode);
         state.set.uid = set.uid.or(state.set.uid);
@@ -220,8 +228,8 @@ impl OpenInode {
         true
     }
 
-    /// Waits for a running commit, which may carry deferred attribute changes. A later change must
-    /// not overtake them.
+    /// Waits for a running commit, which may carry deferred attribute changes. Otherwise a later
+    /// attribute change could overtake them, and be overwritten.
     pub(crate) async fn wait_for_deferred_attrs(&self) -> Result<()> {
         if self.state().uncommitted() {
             drop(lock_until(&self.committing, self.shared.cluster.deadline()).await?);
@@ -229,8 +237,8 @@ impl OpenInode {
         Ok(())
     }
 
-    /// Truncates or extends the file. Writes of this client wait meanwhile: earlier ones are
-    /// acknowledged first, later ones get the new generation (PROTOCOL §4).
+    /// Truncates or extends the file. This client's writes wait meanwhile: earlier writes are
+    /// acknowledged first, and later writes get the file's new write generation (PROTOCOL §4).
     pub(crate) async fn truncate(self: &Arc<Self>, set: SetAttr) -> Result<()> {
         self.block_writes().await;
         self.drain().await;

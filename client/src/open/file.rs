@@ -8,22 +8,22 @@ use ebb_metaplane_protocol::attr::Attr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
-/// Owner of a new file or directory.
+/// The user and group that own a new file or directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Owner {
-    /// User.
+    /// The owner's user id.
     pub uid: u32,
-    /// Group.
+    /// The owner's group id.
     pub gid: u32,
 }
 
-/// An open file of this client.
+/// The number that identifies an open file in calls of this client, like a file descriptor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct FileHandle(pub u64);
 
 impl FileHandle {
-    /// Whether the file was opened for writing. The lowest bit of the handle says so, for a next
-    /// server that has no journal.
+    /// Whether the file was opened for writing. The handle's lowest bit stores this, so that the
+    /// mount's next server process knows it even without a journal.
     pub(crate) fn writes(self) -> bool {
         self.0 & 1 == 1
     }
@@ -32,15 +32,16 @@ impl FileHandle {
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OpenFlags {
-    /// Open for writing (O_WRONLY, O_RDWR). The grant then comes with the open.
+    /// Open for writing (O_WRONLY, O_RDWR). The reply to the open then includes the grant for
+    /// writes to the data nodes.
     pub write: bool,
-    /// O_TRUNC.
+    /// Truncate the file to size 0 (O_TRUNC).
     pub truncate: bool,
-    /// O_EXCL of a create.
+    /// Make a create fail if the name exists (O_EXCL).
     pub exclusive: bool,
 }
 
-/// An opened file.
+/// The result of an open or a create: the new handle, and the file's attributes.
 #[derive(Clone, Debug)]
 pub struct OpenedFile {
     /// Identifies the open file in later calls.
@@ -58,16 +59,16 @@ pub(crate) struct OpenFile {
     pub(crate) inode: Arc<OpenInode>,
     pub(crate) write: bool,
     pub(crate) detector: Mutex<PatternDetector>,
-    /// Number of the inode's failed background writes that this handle has reported, or that
-    /// happened before its open.
+    /// The number of the inode's failed background writes that this handle needn't report: they
+    /// were reported already, or happened before the open.
     pub(crate) seen_failures: AtomicU64,
     /// The file's record in the journal.
     pub(crate) entry: OnceLock<Entry>,
 }
 
 impl OpenFile {
-    /// The error of a failed background write that this handle has not reported yet. An fsync
-    /// returns it once per handle.
+    /// Returns the error of a failed background write, if this handle has not reported it yet, and
+    /// marks the error as reported. So fsync returns each error once per handle.
     pub(crate) fn take_failure(&self) -> Result<()> {
         let state = self.inode.state();
         let before = self.seen_failures.swap(state.failures, Ordering::AcqRel);

@@ -12,11 +12,12 @@ use ebb_metaplane_protocol::{FsError, Op, OpReply};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
 
-/// A grant, with its decoded content.
+/// A grant (the leader's signed permission to read or write a file on the data nodes), in its
+/// signed and its decoded form.
 pub(crate) struct GrantState {
     pub(crate) signed: SignedGrant,
     pub(crate) grant: Grant,
-    /// Epoch of the session for which it was issued.
+    /// The epoch of the client's session for which the grant was issued.
     pub(crate) epoch: u64,
 }
 
@@ -26,7 +27,8 @@ impl GrantState {
         Ok(Self { signed, grant, epoch })
     }
 
-    /// Whether the grant allows a write that ends at `end`, or, for `None`, a read.
+    /// Whether the grant allows a write up to the end offset `write_end`. For `None`, whether it
+    /// allows a read, which every grant does.
     pub(crate) fn allows(&self, write_end: Option<u64>) -> bool {
         match write_end {
             None => true,
@@ -41,8 +43,9 @@ impl GrantState {
 }
 
 impl OpenInode {
-    /// The current grant if it is sufficient, otherwise a new one. `write_end` is `None` for a
-    /// read. `refused` is a grant that a core has refused, and is not used again.
+    /// Returns a grant for a read or write: the cached grant if that is sufficient, otherwise a new
+    /// grant from the leader. `write_end` is a write's end offset, or `None` for a read. `refused`
+    /// is a grant that a data node has refused, and that is not used again.
     pub(crate) async fn grant(
         &self,
         write_end: Option<u64>,
@@ -67,7 +70,8 @@ impl OpenInode {
             return Ok(grant);
         }
         let write = write_end.is_some();
-        // A new handle comes with a grant.
+        // If this has to open a new handle, the reply brings a grant, too, and no further request
+        // is needed.
         self.live_handle(write, deadline).await?;
         if let Some(grant) = self.usable(write_end, refused)? {
             return Ok(grant);
@@ -84,14 +88,16 @@ impl OpenInode {
         Ok(grant)
     }
 
-    /// Sends an operation that names a handle of the current session, and whose reply has a grant.
+    /// Sends the operation that `op` builds from a valid handle of this file, and returns its
+    /// reply, which has a grant. Retries if the session expires.
     pub(crate) async fn ask_for_handle(
         &self,
         write: bool,
         deadline: Instant,
         op: impl Fn(HandleId) -> Op,
     ) -> Result<(Box<Opened>, u64)> {
-        // The session may expire during each step. Three attempts are enough for a new one.
+        // If the session expires during an attempt, the next attempt opens a handle in the new
+        // session. Three attempts are enough for that.
         for _ in 0..3 {
             let remote = self.live_handle(write, deadline).await?;
             let op = op(remote.handle);
@@ -143,8 +149,9 @@ impl OpenInode {
             .cloned())
     }
 
-    /// A handle of the current session: an open one, or a new one in place of a handle of an
-    /// expired session. The file must still have the same lineage (PROTOCOL §5).
+    /// Returns a handle for this file that is valid in the current session. If the inode has none,
+    /// for example after the session has expired, opens a new handle. Fails with ESTALE if the
+    /// file's S3 object was replaced meanwhile (PROTOCOL §5).
     pub(crate) async fn live_handle(
         &self,
         write: bool,
@@ -166,7 +173,9 @@ impl OpenInode {
         let remote = self.open_new_handle(write, deadline).await?.ok_or(ClientError::Stale)?;
         let old = {
             let mut state = self.state();
-            // If that open file was closed meanwhile, another one gets the handle.
+            // The new handle must belong to an open file, so that it is released later. If the
+            // chosen open file was closed meanwhile, another open file of the inode gets the
+            // handle.
             let owner = state.phases.contains_key(&local).then_some(local);
             let owner = owner.or_else(|| state.phases.keys().next_back().copied());
             owner.and_then(|owner| state.phases.insert(owner, Phase::Handle(remote)))
@@ -209,12 +218,13 @@ impl OpenInode {
         }
     }
 
-    /// Takes the attributes and the grant from an `Opened`. If the lineage has changed, the inode's
-    /// handles become stale, so that data of two objects is never mixed (PROTOCOL §9).
+    /// Stores the attributes and the grant from the leader's reply to an open. If the file's S3
+    /// object was replaced (a new lineage), the inode's handles become stale instead, so that data
+    /// of two objects is never mixed (PROTOCOL §9).
     pub(crate) fn install(&self, opened: &Opened, epoch: u64) -> Result<Arc<GrantState>> {
         let grant = Arc::new(GrantState::new(opened.grant.clone(), epoch)?);
-        // Cached bytes must not be used from now on: the reply may be for a lock, after which the
-        // file is read again, or may bring a newer grant.
+        // The cached bytes of a small file must not be used from now on. This reply may precede a
+        // lock, after which the file must be read again, or it may bring a newer grant.
         self.shared.cluster.leased.drop_cached_open(&opened.attr);
         let mut state = self.state();
         state.content = None;

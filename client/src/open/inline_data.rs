@@ -1,8 +1,8 @@
 //! Closes a file that was created without a request. Its buffered bytes become its inline data, and
 //! join the queue (docs/change/PROTOCOL.md, R142).
 //!
-//! Such a file has no handle in the metadata plane's log. If it needs a data node or a lock, it
-//! gets a handle, and is then treated like any other file.
+//! A file that was created without a request has no handle in the metadata plane's log. If the file
+//! needs a data node or a lock, it gets a handle, and is then treated like any other file.
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -32,8 +32,8 @@ impl InodeState {
 }
 
 impl OpenInode {
-    /// Waits until the queue is durable. If the batch with the file's inline data was lost, each
-    /// handle reports an error once.
+    /// Waits until all queued changes are durable. If the batch with this file's inline data was
+    /// lost, records a failed write, which each handle reports once.
     pub(crate) async fn sync_inline_data(&self) -> Result<()> {
         let cluster = &self.shared.cluster;
         let synced = unless_aborted(cluster.sync_queue(cluster.deadline())).await;
@@ -48,8 +48,8 @@ impl OpenInode {
     /// Queues the file's attributes, and its bytes as inline data. `false`: that is not possible,
     /// so the caller must send the bytes to the nodes and commit.
     ///
-    /// `is_last` is set for the last close. Before that close, an empty file can still get inline
-    /// data later, because a shell closes one descriptor before it writes to another.
+    /// `is_last` is set for the file's last close. After an earlier close, an empty file can still
+    /// get inline data, because a shell closes one descriptor before it writes through another.
     pub(crate) async fn queue_inline_data(&self, is_last: bool) -> Result<bool> {
         {
             let mut state = self.state();
@@ -69,9 +69,11 @@ impl OpenInode {
             let data = || has_data.then(|| InlineData(state.buffer.whole()));
             let decided = core.fill(self.id, Stat::from(&state.effective()), data, now);
             if let Decided::Made(attr) = &decided {
-                // The journal has the queued inline data by now, so the segments may leave it.
+                // The journal now has the bytes as part of the queued batch, so the buffer's
+                // segments and their journal copies can be dropped.
                 self.release_buffer(state.buffer.clear());
-                // `can_inline` has shown that the only open file is a queued one.
+                // Records whether inline data can still follow. The loop changes one entry:
+                // `can_inline` has shown that the inode has only one open file.
                 for phase in state.phases.values_mut() {
                     if let Phase::Queued { awaits_inline_data } = phase {
                         *awaits_inline_data = !has_data;

@@ -29,40 +29,42 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Instant;
 use tokio::sync::Notify;
 
-/// A handle at the metadata plane.
+/// The handle under which the metadata plane knows an open file. It is valid only in the session
+/// that opened it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SessionHandle {
     pub(crate) handle: HandleId,
-    /// Epoch of its session.
+    /// The epoch of the client's session in which the handle was opened.
     pub(crate) epoch: u64,
-    /// Whether it was opened for writing.
+    /// Whether the handle was opened for writing.
     pub(crate) write: bool,
 }
 
-/// Limit of [`InodeState::writers`], so that the inode's record fits into a slot of the journal.
-/// The next server repeats the writes of calls that were dropped from the list. That does no harm,
-/// because those writes have fixed offsets. An append is never dropped: the kernel begins no other
-/// write to the file while an append waits for its reply.
+/// Maximum number of write calls in [`InodeState::writers`], so that the inode's record fits into a
+/// journal slot. After a crash, the mount's next server process repeats the writes that were
+/// dropped from that list. That does no harm, because those writes have fixed offsets. An append is
+/// never dropped: the kernel begins no other write to the file while an append waits for its reply.
 const WRITERS_MAX: usize = 32;
 
-/// A running or finished readahead of one block.
+/// A shared future for the bytes of one readahead block, which may still be in flight.
 pub(crate) type Fetch = SharedFuture<BoxFuture<'static, Result<Bytes>>>;
 
 /// The state that all open files of one inode share.
 pub(crate) struct OpenInode {
     pub(crate) id: InodeId,
-    /// Identifies this open inode in the journal. A file has several after its object was replaced.
+    /// Identifies this open inode in the journal. The inode number isn't enough: after its S3
+    /// object was replaced, one file can have several open inodes.
     pub(crate) number: u64,
     pub(crate) shared: Arc<Shared>,
     state: Mutex<InodeState>,
     /// Notified when a write was acknowledged or has failed, or a truncate has ended.
     pub(crate) changed: Notify,
-    /// Only one task at a time asks for a grant.
+    /// Held while a task asks the leader for a grant, so that only one such request is in flight.
     pub(crate) granting: tokio::sync::Mutex<()>,
-    /// Only one commit runs at a time.
+    /// Held during a commit, so that only one commit of this inode runs at a time.
     pub(crate) committing: tokio::sync::Mutex<()>,
-    /// A user's part of the write buffer, in which this file's writes count, too. It is set before
-    /// the first write.
+    /// The per-user limit on buffered writes that this file's writes also count against, if any.
+    /// Set before the first write.
     pub(crate) share: OnceLock<Arc<WriteShare>>,
 }
 
@@ -71,30 +73,33 @@ pub(crate) struct InodeState {
     attr: Attr,
     /// When `attr` last came from the metadata plane.
     pub(crate) attr_at: Instant,
-    /// Another client has changed the attributes since then.
+    /// Whether another client has changed the attributes since they were last fetched.
     pub(crate) attr_is_old: bool,
     pub(crate) refresh: Refresh,
     pub(crate) lineage: Lineage,
     /// The cached bytes of a small file, from its last open under a lease.
     pub(crate) content: Option<Content>,
-    /// Epoch of the session in which this client last had locks.
+    /// The epoch of the session in which this client last took a file lock on the inode. If the
+    /// session has changed since, the locks are lost.
     pub(crate) lock_epoch: Option<u64>,
-    /// The phase of each open file, by the file's number.
+    /// For each open file of this inode, by handle number: what keeps it open at the metadata plane
+    /// (a handle, a lease or a delegation).
     pub(crate) phases: BTreeMap<u64, Phase>,
     /// Number of open files.
     pub(crate) opens: usize,
     pub(crate) grant: Option<Arc<GrantState>>,
     /// The file was replaced or removed, or its locks were lost. Calls fail with ESTALE.
     pub(crate) stale: bool,
-    /// The directory in which the file was created without a request. It outlasts
-    /// [`Phase::Queued`], because a later close must tell the delegation that the file needs no
-    /// handle.
+    /// The delegated directory in which the file was created without a request. This stays set
+    /// after the file has got a handle, because the close must tell the delegation that it needn't
+    /// wait for the file any more.
     pub(crate) made_in: Option<InodeId>,
-    /// The number of the batch that has the file's inline data. It outlasts [`Phase::Queued`],
-    /// because an fsync through any handle must report the loss of that batch.
+    /// The number of the queued batch that carries the file's inline data. This stays set after the
+    /// file has got a handle, because an fsync through any handle must report a loss of that batch.
     pub(crate) inline_batch: Option<u64>,
     pub(crate) buffer: WriteBuffer,
-    /// Ends of acknowledged writes that are not committed: per generation, one past the last byte.
+    /// The end offsets of writes that are acknowledged but not committed: for each write generation
+    /// of the file, the highest end offset.
     pub(crate) ends: BTreeMap<Generation, u64>,
     /// Time of the last uncommitted write.
     pub(crate) mtime: Option<Time>,
@@ -104,20 +109,22 @@ pub(crate) struct InodeState {
     pub(crate) set: SetAttr,
     /// When the oldest uncommitted change was made.
     pub(crate) uncommitted_since: Option<Instant>,
-    /// Number of changes so far. Each write, acknowledgement and attribute change counts as one.
+    /// Number of local changes to this open inode so far. Each write, each acknowledgement of a
+    /// write, and each attribute change counts as one.
     pub(crate) changes: u64,
-    /// The number of the last change that was a write.
+    /// The value of `changes` after the last write.
     pub(crate) last_write: u64,
-    /// The number of the last change that was the acknowledgement of a write.
+    /// The value of `changes` after a data node last acknowledged a write.
     pub(crate) last_ack: u64,
-    /// The number of the last change of `set`.
+    /// The value of `changes` after the last deferred attribute change.
     pub(crate) last_set: u64,
     /// How many of the `changes` are committed. A caller whose changes are among them needs no
     /// commit.
     pub(crate) committed_changes: u64,
-    /// The claim to the end of the file ([`crate::open::append`]).
+    /// This client's exclusive right to append to the file, if it has it ([`crate::open::append`]).
     pub(crate) end_claim: Option<Claim>,
-    /// This client has created the file, and not committed it yet. Attribute changes are deferred.
+    /// Whether this client has created the file, and not committed it yet. Meanwhile attribute
+    /// changes are deferred to the first commit.
     pub(crate) is_new: bool,
     /// The error of the last failed background write.
     pub(crate) failure: Option<ClientError>,
@@ -125,24 +132,28 @@ pub(crate) struct InodeState {
     pub(crate) failures: u64,
     /// When a write last failed for lack of space.
     pub(crate) last_no_space: Option<Instant>,
-    /// A reply has said that the file is write-through (PROTOCOL R109).
+    /// Whether a reply of the leader has said that the file is write-through: fsync and close must
+    /// wait until S3 has the data (PROTOCOL R109).
     pub(crate) is_write_through: bool,
-    /// The value of `committed_changes` when a write-through flush was last requested. `None` after
-    /// a truncate.
+    /// The value of `committed_changes` when a flush of this write-through file to S3 was last
+    /// requested. If nothing has changed since, the close needs no flush. `None` after a truncate.
     pub(crate) flush_requested_at: Option<u64>,
-    /// Set during a truncate. Writes wait.
+    /// Whether a truncate of this file is running. Writes wait until it has ended.
     pub(crate) is_truncating: bool,
-    /// Readahead data.
+    /// The blocks that were read ahead, or are being read ahead.
     pub(crate) blocks: Blocks<Fetch>,
-    /// System calls that have written and may have no reply yet: the call, its id, and the offset.
+    /// The write calls whose data is buffered, and whose reply may not have reached the kernel: the
+    /// call, its id, and the file offset. They are journaled, so that a repeated call doesn't write
+    /// twice.
     pub(crate) writers: Vec<(Weak<SystemCall>, u64, u64)>,
-    /// The journal, and the inode's number in it.
+    /// The mount's journal, and the number that identifies this open inode in the journal.
     journal: Option<(Arc<Journal>, u64)>,
     /// The inode's record in the journal, as it was last written.
     pub(crate) saved: Option<(SavedInode, Entry)>,
 }
 
-/// The locked state of an inode. Changes are written to the journal before the lock is released.
+/// The lock guard for an inode's state. If the state was modified, the guard writes it to the
+/// journal before unlocking.
 pub(crate) struct StateGuard<'a> {
     state: MutexGuard<'a, InodeState>,
     is_changed: bool,
@@ -256,7 +267,8 @@ impl InodeState {
         }
     }
 
-    /// Writes the inode's record, if it has changed.
+    /// Writes the inode's state to its journal record, if the state has changed since the last
+    /// write.
     pub(crate) fn save(&mut self) {
         let Some((journal, number)) = &self.journal else { return };
         let now = SavedInode {
@@ -289,7 +301,8 @@ impl InodeState {
         }
     }
 
-    /// Records that the current system call has written at `offset`.
+    /// Records that the current system call has written its data at `offset`, so that the data
+    /// isn't written twice if the kernel repeats the call after a crash.
     pub(crate) fn note_writer(&mut self, offset: u64) {
         if let Some(call) = self.journal.as_ref().and_then(|_| SystemCall::current()) {
             self.writers.retain(|(call, ..)| call.strong_count() > 0);
@@ -300,8 +313,8 @@ impl InodeState {
         }
     }
 
-    /// Takes attributes from the metadata plane, unless they are older than the known ones (replies
-    /// may overtake each other), or belong to another object.
+    /// Stores attributes from the metadata plane. Ignores them if they are older than the stored
+    /// attributes (replies may overtake each other), or if the file's S3 object was replaced.
     pub(crate) fn update_attr(&mut self, attr: &Attr) {
         let rank = |a: &Attr| (a.ctime, a.generation);
         if attr.lineage == self.lineage && rank(attr) >= rank(&self.attr) {
@@ -312,7 +325,7 @@ impl InodeState {
         }
     }
 
-    /// One past the last byte of this client's uncommitted writes.
+    /// The end offset (exclusive) of this client's uncommitted writes.
     fn local_end(&self) -> u64 {
         self.ends.values().copied().fold(self.buffer.end(), u64::max)
     }
@@ -322,13 +335,14 @@ impl InodeState {
         self.attr.size.max(self.local_end())
     }
 
-    /// The last attributes from the metadata plane, or from the queue.
+    /// The attributes as last reported by the metadata plane, or as set by a queued change. They
+    /// lack this client's uncommitted changes.
     pub(crate) fn known(&self) -> &Attr {
         &self.attr
     }
 
-    /// Takes the attributes that result from a queued change. That change includes all uncommitted
-    /// changes, so they are cleared.
+    /// Stores the attributes that result from a queued change. The queued change includes all
+    /// uncommitted changes of the inode, so these are cleared.
     pub(crate) fn queued(&mut self, attr: &Attr) {
         (self.attr, self.attr_at, self.is_new) = (attr.clone(), Instant::now(), false);
         (self.mtime, self.ctime, self.set, self.uncommitted_since) = Default::default();
@@ -347,7 +361,8 @@ impl InodeState {
         a.size = a.size.max(self.local_end());
         a.mtime = self.mtime.unwrap_or(a.mtime);
         if let Some(t) = self.ctime {
-            // The metadata plane sets the ctime by the same rule.
+            // The ctime never goes backwards. The metadata plane applies the same rule at the
+            // commit, so `stat` shows the same ctime before and after.
             a.ctime = if t < a.ctime { Time(a.ctime.0.saturating_add(1)) } else { t };
         }
         let at = |c: TimeChange| match c {
@@ -372,9 +387,11 @@ impl InodeState {
         !self.ends.is_empty() || self.mtime.is_some() || self.set != SetAttr::default()
     }
 
-    /// The commit that is due, and the number of changes in it. `None` if there is none.
+    /// Builds the commit of the inode's uncommitted changes. Also returns the inode's change count,
+    /// up to which this commit covers. `None`: nothing to commit, or the inode is stale.
     pub(crate) fn pending_commit(&self) -> Option<(CommitWrite, u64)> {
-        // Writes to a stale inode went to another object, and must not size the new one.
+        // A stale inode gets no commit: its writes went to an S3 object that was replaced, and must
+        // not change the size of the new object.
         let pending = || {
             let mut set = self.set;
             if self.ctime != self.mtime {
@@ -408,7 +425,8 @@ impl InodeState {
         self.failure = Some(e);
     }
 
-    /// Records a write.
+    /// Records that the file was written at the time `at`, which becomes its uncommitted mtime and
+    /// ctime.
     pub(crate) fn note_write(&mut self, at: Time) {
         (self.mtime, self.ctime) = (Some(at), Some(at));
         self.note_uncommitted();

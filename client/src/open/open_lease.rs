@@ -1,8 +1,8 @@
 //! Files that are open for reading under a lease (docs/change/PROTOCOL.md, R59 and R167).
 //!
-//! Such a file has no handle in the metadata plane's log. Only the leader's memory has a record of
-//! it, the *open lease*. A file that is still open gets a handle when the leader recalls the lease
-//! to remove the unlinked file, and when a new leader is elected.
+//! A file that is open under a lease has no handle in the metadata plane's log. Only the leader's
+//! memory has a record of the open: the *open lease*. If the file is still open, it gets a handle
+//! when the leader recalls the lease to remove the unlinked file, and when a new leader is elected.
 
 use crate::Result;
 use crate::base::deadline::lock_until;
@@ -17,7 +17,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 impl Shared {
-    /// Ends an open file's phase, and releases its handle or its open lease.
+    /// Releases whatever keeps an open file open at the metadata plane: its handle or its open
+    /// lease.
     pub(crate) fn end_phase(self: &Arc<Self>, file: &OpenFile) {
         let phase = file.inode.state().phases.remove(&file.id);
         if let Some(phase) = phase {
@@ -25,7 +26,7 @@ impl Shared {
         }
     }
 
-    /// Releases the handle or the open lease of a phase that has ended.
+    /// Releases the handle or the open lease in `phase`, which no open file uses any more.
     pub(crate) fn release_phase(self: &Arc<Self>, inode: InodeId, phase: Phase) {
         match phase {
             Phase::Queued { .. } | Phase::Restored => {}
@@ -46,9 +47,9 @@ impl Shared {
         self.files().values().filter(has).cloned().collect()
     }
 
-    /// Returns the open leases of the `wanted` inodes. Also returns all open leases that the
-    /// metadata shard of `epoch` has given in other epochs, and those of an earlier process. Files
-    /// that are still open get a handle first.
+    /// Gives back the open leases on the `wanted` inodes. Also gives back all open leases that the
+    /// metadata shard of `epoch` granted in other epochs, and those of the mount's previous server
+    /// process. Files that are still open get a handle first.
     pub(crate) async fn return_open_leases(
         self: &Arc<Self>,
         wanted: &HashSet<InodeId>,
@@ -83,8 +84,8 @@ impl OpenInode {
     /// Gets a handle for one open file that has none. If the file no longer exists, the inode
     /// becomes stale.
     async fn take_handle(&self, local: u64, deadline: ebb_rpc::awake::Instant) -> Result<()> {
-        // A queued file doesn't wait for `granting`. A write may hold that lock for long, and other
-        // clients wait until this file has its handle.
+        // A file that was created without a request doesn't wait for the grant lock. A write may
+        // hold that lock for long, and other clients are blocked until this file has its handle.
         let is_local = self.state().phases.get(&local).is_some_and(Phase::is_local);
         let _guard =
             if is_local { None } else { Some(lock_until(&self.granting, deadline).await?) };
@@ -101,7 +102,8 @@ impl OpenInode {
                     state.phases.insert(local, Phase::Handle(*remote))
                 }
                 (Some(Phase::Leased(_)), None) => state.phases.remove(&local),
-                // The file was closed, or got another handle, meanwhile.
+                // The file was closed meanwhile, or got another handle. So the new handle isn't
+                // needed, and is released.
                 (_, Some(remote)) => Some(Phase::Handle(*remote)),
                 (_, None) => None,
             }

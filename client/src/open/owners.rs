@@ -1,4 +1,5 @@
-//! The owners that may have locks on open files (docs/change/PROTOCOL.md, R57 and R74).
+//! Tracks which lock owners of this client may hold file locks (fcntl, flock) on which files
+//! (docs/change/PROTOCOL.md, R57 and R74).
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -10,41 +11,45 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Semaphore;
 
-/// Limit of lock requests that wait at the leader. They share connections with all other requests.
-/// Further callers repeat their request after a pause.
+/// Maximum number of blocking lock requests that wait at the leader, because they share connections
+/// with all other requests. Further callers poll instead.
 const WAITS_MAX: usize = 32;
 
-/// An owner, and the open file through which it locks.
+/// A lock owner (a process or an open file description), and the open file through which that owner
+/// takes file locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Locker {
     pub(crate) owner: u64,
     pub(crate) file: u64,
 }
 
-/// A locker that may have locks.
+/// The record that a lock owner may hold locks on a file.
 struct Noted {
-    /// The number of its latest note. The threads of a process are one owner, so another thread may
-    /// lock while a request is in flight. A reply proves that an owner has no locks only if no note
-    /// was made since the request.
+    /// A number that is renewed before and after each lock request of this owner. The threads of a
+    /// process are one owner, so another thread may take a lock while an unlock is in flight. The
+    /// unlock's reply proves that the owner has no locks only if this number is older than that
+    /// request.
     number: u64,
     entry: Option<Entry>,
 }
 
-/// The result of [`Locks::note`].
+/// The result of recording a possible lock with [`Locks::note`]: the record's number, and whether
+/// the record is new.
 #[derive(Clone, Copy)]
 pub(crate) struct Note {
     pub(crate) number: u64,
-    /// The locker had no locks before.
+    /// Whether the lock owner had no record for this open file before.
     pub(crate) is_first: bool,
 }
 
 type Lockers = HashMap<InodeId, BTreeMap<Locker, Noted>>;
 
-/// The lockers that may have locks. The metadata plane's log has the locked ranges. This table only
-/// saves unlock requests.
+/// The lock owners of this client that may hold file locks, by inode. The locked ranges are only in
+/// the metadata plane's log. This table lets a close skip the unlock request if there can be no
+/// lock.
 pub(crate) struct Locks {
     lockers: Mutex<Lockers>,
-    /// The next number for a note. No number is used twice.
+    /// The next number for a record of a possible lock. No number is used twice.
     next: AtomicU64,
     /// Limits the lock requests that wait at the leader.
     pub(crate) waits: Semaphore,
@@ -67,17 +72,19 @@ impl Locks {
         self.lockers().get(&inode).is_some_and(|all| all.range(own).next().is_some())
     }
 
-    /// Whether there may be locks that were made through an open file.
+    /// Whether any lock owner may hold locks that were taken through the open file with the handle
+    /// number `file`.
     pub(crate) fn has_file(&self, inode: InodeId, file: u64) -> bool {
         self.lockers().get(&inode).is_some_and(|all| all.keys().any(|locker| locker.file == file))
     }
 
-    /// A number above those of all earlier notes.
+    /// Allocates a number that is higher than those of all lock records so far.
     pub(crate) fn next_number(&self) -> u64 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Notes that a locker may have locks. `entry` makes its record in the journal, if it has none.
+    /// Records that a lock owner may hold locks on `inode`. If there was no such record yet,
+    /// `entry` is called to write one to the journal.
     pub(crate) fn note(
         &self,
         inode: InodeId,
@@ -92,22 +99,24 @@ impl Locks {
         Note { number, is_first }
     }
 
-    /// Removes the lockers for which `has_none` is true. It gets each locker with the number of its
-    /// latest note.
+    /// Removes the records of the lock owners that are known to hold no locks on `inode`.
+    /// `has_none` decides that, from the owner and the number of its record.
     pub(crate) fn forget(&self, inode: &OpenInode, has_none: impl Fn(Locker, u64) -> bool) {
         let mut lockers = self.lockers();
         let Some(all) = lockers.get_mut(&inode.id) else { return };
         all.retain(|locker, noted| !has_none(*locker, noted.number));
         if all.is_empty() {
             lockers.remove(&inode.id);
-            // The table is still locked, so no new note can come between.
+            // The inode has no locks left, so an expired session no longer makes it stale. The
+            // table's mutex is still held, so no new lock can be recorded in between.
             inode.state().lock_epoch = None;
         }
     }
 }
 
 impl OpenInode {
-    /// Fails if this inode had locks in an earlier session.
+    /// Fails with ESTALE, and marks the inode as stale, if the inode had file locks in a session
+    /// before `epoch`. Those locks were lost with that session.
     pub(crate) fn check_locks(&self, epoch: u64) -> Result<()> {
         let mut state = self.state();
         if state.lock_epoch.is_some_and(|of| of != epoch) {

@@ -8,9 +8,9 @@
 //! any other open or create ─────────► Handle ◄───┘
 //! ```
 //!
-//! A file moves only to `Handle`, and never back. It gets its handle when it needs a grant, a
-//! commit or a lock, and before its delegation or its open lease is returned. A close ends any
-//! phase.
+//! An open file's phase changes only to `Handle`, and never back. The file gets its handle when it
+//! needs a grant, a commit or a lock, and before its delegation or its open lease is returned. A
+//! close ends any phase.
 //!
 //! The phase belongs to an open file, not to its inode: one program may write a queued file while
 //! another reads it under a lease. So the grant, the buffer and the cached bytes, which all open
@@ -19,21 +19,25 @@
 use crate::known::leased::OpenLease;
 use crate::open::inode::SessionHandle;
 
-/// What keeps an open file open at the metadata plane.
+/// The mechanism by which the metadata plane keeps an open file from being deleted: a delegation,
+/// an open lease or a handle.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Phase {
     /// The file was created without a request, and its directory's delegation protects it.
     Queued {
-        /// The file's bytes have yet to join the queue ([`crate::open::inline_data`]).
+        /// Whether the file's content can still be queued as inline data at the close
+        /// ([`crate::open::inline_data`]).
         awaits_inline_data: bool,
     },
-    /// The file is open for reading, and only the leader's memory has a record of it.
+    /// The file is open for reading under an open lease, which is recorded only in the leader's
+    /// memory, not in its log.
     Leased(OpenLease),
     /// The file has a handle in the metadata plane's log. If the handle's session has expired, a
     /// new handle replaces it at the next use.
     Handle(SessionHandle),
-    /// An earlier process has opened the file, and the session has no handle for it: the session
-    /// has expired, or the file is gone. Nothing keeps the file open until it gets a handle.
+    /// The mount's previous server process has opened the file, and the current session has no
+    /// handle for it: the old session has expired, or the file is gone. Nothing keeps the file from
+    /// being deleted until it gets a handle.
     Restored,
 }
 
@@ -54,7 +58,7 @@ impl Phase {
         matches!(self, Self::Leased(_))
     }
 
-    /// Whether only this client knows that the file is open.
+    /// Whether the metadata plane has no record of this open: neither a handle nor an open lease.
     pub(crate) fn is_local(&self) -> bool {
         match self {
             Self::Queued { .. } | Self::Restored => true,

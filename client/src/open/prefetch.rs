@@ -19,18 +19,20 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Timeout of a prefetch. After it, readers of the missing files send their own requests.
+/// Timeout for prefetching small files from one core of a data node. After the timeout, readers of
+/// the missing files send their own requests.
 const PREFETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A file to read whole.
+/// The prepared request that prefetches all bytes of one small file, with the cache entry that gets
+/// them.
 struct Prefetch {
     grant: GrantState,
     request: Frame,
     filling: Filling,
 }
 
-/// Starts to prefetch each file that is small and not cached yet. `epoch` is the epoch of the
-/// session that has the open leases.
+/// Starts to prefetch the bytes of each of `files` that is small and not cached yet. `epoch`
+/// identifies the session that has their open leases.
 pub(crate) fn read_ahead(shared: &crate::open::shared::Shared, files: &[LeasedFile], epoch: u64) {
     let (cluster, mut by_core) = (&shared.cluster, BTreeMap::<CoreRef, Vec<Prefetch>>::new());
     let map = cluster.map.get();
@@ -45,8 +47,9 @@ pub(crate) fn read_ahead(shared: &crate::open::shared::Shared, files: &[LeasedFi
     }
 }
 
-/// The read request for a whole file, and the core to send it to. `None`: the file needs no
-/// prefetch, or the map has no primary for it.
+/// Prepares the request that reads a whole small file, and finds the data node's core that must get
+/// it. `None`: the file needs no prefetch, or its placement group has no primary in the cluster
+/// map.
 fn plan(
     cluster: &Shared,
     map: &ClusterMap,
@@ -57,7 +60,8 @@ fn plan(
     let grant = GrantState::new(file.grant.clone(), epoch).ok();
     let grant = grant.filter(|grant| grant.grant.whole_inline_data().is_none())?;
     let filling = cluster.leased.contents.fill(&file.attr)?;
-    // R22: the map must be at least as new as the grant demands.
+    // A cluster map older than the grant's minimum version may name the wrong primary, so then
+    // nothing is prefetched (R22).
     let (pg, entry) =
         map.pg_of(inode, chunk).filter(|_| map.version >= grant.grant.min_map_version)?;
     let length = file.attr.size as u32;
@@ -82,7 +86,8 @@ async fn read_all(
         let length = u64::from(request.header.length);
         let (status, reply, _) = exchange(&link, &grant, request).await.ok()?;
         let bytes = check_read(&reply, 0, length).ok().filter(|_| status == Status::Ok)?;
-        // Copied, because the reply has whole blocks, and may share its buffer with other replies.
+        // The bytes are copied, so that the cache doesn't pin the reply's larger buffer: the reply
+        // has whole blocks, and may share its buffer with other replies.
         *filling = Some(Bytes::copy_from_slice(&bytes));
         Some(reply.header)
     };

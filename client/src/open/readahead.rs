@@ -15,16 +15,16 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Instant;
 
-/// A read this far from the expected offset still counts as sequential. The kernel sends several
-/// reads of a stream at once, and they arrive in any order.
+/// Maximum distance from the expected offset at which a read still counts as sequential. The kernel
+/// sends several reads of a sequential reader at once, and they arrive in any order.
 const REORDER_BYTES_MAX: u64 = 4 << 20;
-/// Sequential bytes before readahead starts.
+/// Number of bytes that must be read sequentially before readahead starts.
 const SEQUENTIAL_BYTES_MIN: u64 = 256 << 10;
 
-/// How a reader will read, if it has given advice.
+/// The access pattern that a reader has announced with [`crate::Advice`], if any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Pattern {
-    /// No advice. The reads show the pattern.
+    /// The reader has given no advice, so the pattern is detected from its reads.
     #[default]
     Unknown,
     Sequential,
@@ -36,26 +36,28 @@ pub(crate) enum Pattern {
     },
 }
 
-/// Tracks one reader of one file.
+/// Detects whether the reads through one open file are sequential, and decides how far to read
+/// ahead.
 #[derive(Debug, Default)]
 pub(crate) struct PatternDetector {
     pattern: Pattern,
-    /// One past the furthest byte read.
+    /// The offset at which the next sequential read is expected: the end offset of the furthest
+    /// read since the last seek.
     next_offset: u64,
     /// Bytes that were read sequentially since the last seek.
     sequential_bytes: u64,
-    /// Bytes to read ahead. 0 while the reads are not sequential.
+    /// Number of bytes to fetch beyond the current read. 0 while the reads are not sequential.
     window: u64,
 }
 
 impl PatternDetector {
-    /// Tracks a reader with this advice. Earlier observations are dropped.
+    /// Creates a detector for a reader that has announced `pattern`.
     pub(crate) fn of(pattern: Pattern) -> Self {
         Self { pattern, ..Self::default() }
     }
 
-    /// Flags for the headers of reads, which tell the nodes of the pattern. 0: the nodes find the
-    /// pattern themselves.
+    /// The flags for the header of a read request, which tell the data node whether the reads are
+    /// sequential or random. 0: the node detects the pattern itself.
     pub(crate) fn hint(&self) -> u16 {
         match self.pattern {
             Pattern::Random => FLAG_RANDOM,
@@ -106,11 +108,12 @@ pub(crate) struct Block<F> {
     /// Bytes of the block that were not returned to a reader yet.
     unread_bytes: u64,
     created: Instant,
-    /// The value of [`Blocks::clock`] at the last use.
+    /// The value of the use counter in [`Blocks`] when this block was last used. The block with the
+    /// lowest value is evicted first.
     last_used: u64,
 }
 
-/// The blocks of one file, by their first byte.
+/// The readahead blocks of one file, keyed by their start offset.
 pub(crate) struct Blocks<F> {
     entries: BTreeMap<u64, Block<F>>,
     /// Counts uses, to find the least recently used block.
@@ -124,9 +127,10 @@ impl<F> Default for Blocks<F> {
 }
 
 impl<F: Clone> Blocks<F> {
-    /// The block that starts at `start`, if it reaches to `end` and is not older than `oldest`. The
-    /// caller will pass `take` bytes of it to its reader. A completely read block is dropped,
-    /// because the kernel's page cache has it. The second value is the number of freed bytes.
+    /// Returns the readahead block that starts at the offset `start`, if it reaches to the offset
+    /// `end` and was created no earlier than `oldest`. `take` is the number of bytes that the
+    /// caller will pass to its reader. A block that was read completely is dropped, because the
+    /// kernel's page cache has its bytes. The second result is the number of freed bytes.
     pub(crate) fn get(
         &mut self,
         start: u64,
@@ -187,7 +191,8 @@ impl<F: Clone> Blocks<F> {
         oldest.map_or(0, |s| self.forget(s))
     }
 
-    /// Drops blocks older than `limit`. Returns the freed bytes.
+    /// Drops the readahead blocks that were created before `limit`. Returns the number of freed
+    /// bytes.
     pub(crate) fn expire(&mut self, limit: Instant) -> u64 {
         let old: Vec<u64> =
             self.entries.iter().filter(|(_, e)| e.created < limit).map(|(s, _)| *s).collect();
@@ -195,7 +200,8 @@ impl<F: Clone> Blocks<F> {
     }
 }
 
-/// Copies buffered ranges over `base`, which starts at byte `start` of the file.
+/// Copies this client's buffered writes (`overlay`) over the bytes that were read from a data node
+/// (`base`, which begins at the file offset `start`).
 pub(crate) fn lay_over(base: Bytes, start: u64, overlay: &[(u64, Bytes)]) -> Bytes {
     if overlay.is_empty() {
         return base;

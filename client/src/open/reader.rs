@@ -1,8 +1,9 @@
 //! Reads: the nodes' bytes, with readahead, and this client's unacknowledged writes on top.
 //!
-//! A read takes buffered writes and readahead blocks under one lock. When a write leaves the
-//! buffer, older readahead blocks of its range are dropped, under the same lock. So a reader finds
-//! each of its own bytes in the buffer, in a readahead block, or at the node.
+//! A read collects buffered writes and readahead blocks under the inode's lock. When a write leaves
+//! the buffer, older readahead blocks of its range are dropped under the same lock. So a read
+//! always sees this client's own writes: in the buffer, in a newer readahead block, or at the data
+//! node.
 
 use crate::Result;
 use crate::base::config::READ_AGE_MAX;
@@ -28,7 +29,8 @@ enum Part {
         skip: usize,
         len: usize,
     },
-    /// `hint`: flags of the request's header.
+    /// A byte range that must be read from a data node. `hint` has the header flags that announce
+    /// the access pattern.
     Request {
         start: u64,
         end: u64,
@@ -124,7 +126,8 @@ impl OpenInode {
             return Ok(bytes.clone());
         }
         let read = transfer::read(self, 0, content.version.size, 0).await?;
-        // Copied, because the reply has whole blocks, and may share its buffer with other replies.
+        // The bytes are copied, so that the cache doesn't pin the reply's larger buffer: the reply
+        // has whole blocks, and may share its buffer with other replies.
         Ok(bytes.insert(Bytes::copy_from_slice(&read)).clone())
     }
 
@@ -135,8 +138,8 @@ impl OpenInode {
         }
     }
 
-    /// Splits a read into parts of readahead blocks. Starts to fetch the missing blocks, and those
-    /// up to `ahead` bytes after the read's end.
+    /// Splits the read `offset..end` into parts of readahead blocks. Starts to fetch the missing
+    /// blocks, and the blocks of the following `ahead` bytes.
     fn by_block(
         self: &Arc<Self>,
         state: &mut InodeState,
@@ -179,9 +182,9 @@ impl OpenInode {
         parts
     }
 
-    /// Starts to fetch the block at `first`. `false`: the budget is used up, or the file ends
-    /// before the block. If a reader waits for the block (`demanded`), older blocks are evicted for
-    /// it.
+    /// Starts to fetch the readahead block at the offset `first`. Returns `false` if the readahead
+    /// memory is used up, or if the file ends before that offset. If a reader waits for the block
+    /// (`demanded`), older blocks are evicted to make space.
     fn begin_block(
         self: &Arc<Self>,
         state: &mut InodeState,
@@ -222,7 +225,7 @@ impl OpenInode {
     }
 }
 
-/// Parts of a range, one per chunk.
+/// Splits the byte range `offset..end` into one read request for each chunk that it touches.
 fn by_chunk(offset: u64, end: u64, hint: u16) -> Vec<Part> {
     let mut parts = Vec::new();
     let mut start = offset;

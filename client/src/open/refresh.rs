@@ -18,15 +18,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
-/// Limit of files that are refreshed at the same time.
+/// Maximum number of open files that are checked for changes by other clients at the same time.
 const REFRESHES_MAX: usize = 16;
-/// Timeout of a request. One file must not hold up the other files.
+/// Timeout of one request during a file's refresh, so that one slow file doesn't hold up the
+/// refreshes of other files.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// The drop of old bytes waits so long for the last byte of a file that has grown.
+/// When another client has made a file longer, its new last byte is read before the old cached
+/// bytes are dropped. This is how long the drop waits for that read.
 const LAST_BYTE_WAIT: Duration = Duration::from_millis(100);
-/// Pause after a request that has brought no lease.
+/// Pause before an open file's version is requested again, if the last reply came without a lease.
 const UNLEASED_PAUSE: Duration = Duration::from_millis(750);
-/// A file whose last change is older than this can't have changed during a takeover.
+/// The longest time that a restart of the mount's server is assumed to take. After a restart, the
+/// kernel's pages of open files that changed within this time are dropped.
 const TAKEOVER_MAX: Duration = Duration::from_secs(3_600);
 
 /// A callback that drops the cached bytes of an open file. If the file has grown, the callback also
@@ -34,7 +37,8 @@ const TAKEOVER_MAX: Duration = Duration::from_secs(3_600);
 pub type DropBytes =
     Box<dyn Fn(InodeId, Option<(Attr, u8)>) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// The state that the refreshes of a file system share.
+/// The state that the refreshes of all open files share. A *refresh* checks whether another client
+/// has changed a file, and drops its cached bytes if so.
 pub(crate) struct Refreshes {
     permits: Semaphore,
     /// Callbacks that drop bytes from other caches, such as the kernel's page cache.
@@ -53,22 +57,25 @@ impl Refreshes {
     }
 }
 
-/// The refresh of one open inode.
+/// Tracks whether another client has changed the bytes of one open inode, and whether a check for
+/// that is running.
 #[derive(Default)]
 pub(crate) struct Refresh {
-    /// The etag after this client's change in flight, if no other client changes the file.
+    /// The etag that the file will have after this client's own change in flight. Any other new
+    /// etag means that another client has changed the file.
     own_etag: Option<Etag>,
     has_old_bytes: bool,
-    /// Another client has made the file longer since the last drop.
+    /// Whether another client has made the file longer since its cached bytes were last dropped.
     has_grown: bool,
     is_running: bool,
-    /// The object was replaced or deleted, so later attributes don't matter.
+    /// Whether the file's S3 object was replaced or deleted. Then the file needs no more refreshes.
     is_over: bool,
     paused_until: Option<Instant>,
 }
 
 impl Refresh {
-    /// Notes that newer attributes take the place of the known ones.
+    /// Compares the `new` attributes with the `known` ones. If the etag has changed, and not by
+    /// this client's own change, marks the cached bytes as outdated.
     pub(crate) fn see(&mut self, known: &Attr, new: &Attr) {
         if new.etag != known.etag {
             let is_foreign = self.own_etag.take() != Some(new.etag);
@@ -78,20 +85,23 @@ impl Refresh {
     }
 }
 
-/// A change of the bytes that this client has in flight. Must live until the state has the reply.
+/// A guard for a change of the file's bytes that this client has in flight. While it lives, the
+/// resulting etag isn't taken for another client's change. Keep it until the reply's attributes are
+/// stored.
 #[must_use]
 pub(crate) struct OwnChange<'a>(&'a OpenInode);
 
 impl Drop for OwnChange<'_> {
     fn drop(&mut self) {
-        // If the change has failed, the same etag may come from another client's change.
+        // The expected etag is cleared. If this client's change has failed, another client's change
+        // could produce the same etag, and must be noticed.
         self.0.state().refresh.own_etag = None;
     }
 }
 
 impl InodeState {
-    /// Whether these attributes are of a later object. The cached bytes of a deleted object stay
-    /// readable, like those of an unlinked file.
+    /// Whether `attr` shows that the file's S3 object was replaced by a newer object. A deleted
+    /// object doesn't count: its cached bytes stay readable, like those of an unlinked file.
     pub(crate) fn is_replaced_by(&self, attr: &Attr) -> bool {
         attr.lineage.0 > self.lineage.0 && attr.nlink > 0
     }
@@ -113,7 +123,8 @@ impl InodeState {
 }
 
 impl OpenInode {
-    /// Announces a change that renews the etag so many times.
+    /// Records the etag that the file will have after a change by this client. `renewals` computes
+    /// how many times that change advances the etag.
     fn own_change(&self, renewals: impl FnOnce(&Attr) -> usize) -> OwnChange<'_> {
         let mut state = self.state();
         let known = state.known();
@@ -122,8 +133,8 @@ impl OpenInode {
         OwnChange(self)
     }
 
-    /// Announces a commit. It renews the etag for each end that makes the file longer, and once
-    /// more if it has any end.
+    /// Records the etag that the file will have after `commit`. A commit advances the etag once for
+    /// each end offset that makes the file longer, and once more if it has any end offset.
     pub(crate) fn own_commit(&self, commit: &CommitWrite) -> OwnChange<'_> {
         self.own_change(|known| {
             let (mut size, mut renewals) = (known.size, usize::from(!commit.ends.is_empty()));
@@ -135,13 +146,15 @@ impl OpenInode {
         })
     }
 
-    /// Announces an extension. A truncate needs no such call: it drops all cached bytes anyway.
+    /// Records the etag that the file will have after this client extends it to `end` bytes. A
+    /// truncate needs no such call, because it drops all cached bytes anyway.
     pub(crate) fn own_extension(&self, end: u64) -> OwnChange<'_> {
         self.own_change(|known| usize::from(end > known.size))
     }
 
-    /// The file's attributes. `None`: its version is the known one, and the leader gives no lease.
-    /// Then the directory may be delegated, and a question for all attributes would recall it.
+    /// Fetches the file's attributes. Returns `None` instead if the file's version is unchanged and
+    /// the leader gives no lease: the directory may then be delegated to another client, and a
+    /// request for all attributes would recall that delegation.
     async fn attr_if_needed(&self) -> Result<Option<Attr>> {
         let cluster = &self.shared.cluster;
         if cluster.leased.attr(self.id).is_none()
@@ -154,7 +167,8 @@ impl OpenInode {
         self.shared.getattr(self.id).await.map(Some)
     }
 
-    /// Asks for the version, which renews the lease.
+    /// Asks the leader for the file's current version, which also renews the lease on the file.
+    /// Marks the inode as stale if its S3 object was replaced.
     async fn ask_for_version(&self) {
         let asked = tokio::time::timeout(REQUEST_TIMEOUT, self.attr_if_needed()).await;
         let is_leased = self.shared.cluster.leased.attr(self.id).is_some();
@@ -167,7 +181,8 @@ impl OpenInode {
         }
     }
 
-    /// The attributes and the last byte, if the file has grown and that byte can be read.
+    /// If another client has made the file longer, returns the file's attributes and its new last
+    /// byte. `None` otherwise, or if that byte can't be read.
     async fn new_end(self: &Arc<Self>) -> Option<(Attr, u8)> {
         let attr = {
             let mut state = self.state();
@@ -179,16 +194,16 @@ impl OpenInode {
         Some((attr, last))
     }
 
-    /// Drops the cached bytes if they are old: first this client's readahead data, then the caches
-    /// that were filled from it.
+    /// Drops the file's cached bytes if another client has changed them: first this client's
+    /// readahead data, then other caches such as the kernel's page cache.
     async fn drop_old_bytes(self: &Arc<Self>) {
         {
             let mut state = self.state();
             if !std::mem::take(&mut state.refresh.has_old_bytes) {
                 return;
             }
-            // A truncate doesn't wait for readers, so a node may still accept their old layout
-            // (R14).
+            // A read grant from before a truncate is dropped, too. A truncate doesn't wait for
+            // readers, so a data node may still accept that grant, and return the old bytes (R14).
             let generation = state.known().generation;
             state.grant.take_if(|old| {
                 old.grant.mode == GrantMode::Read && old.grant.generation < generation
@@ -198,8 +213,9 @@ impl OpenInode {
         let mut end = std::pin::pin!(self.new_end());
         let end = match tokio::time::timeout(LAST_BYTE_WAIT, &mut end).await {
             Ok(end) => end,
-            // A slow node must not keep the old bytes in use. The read goes on meanwhile: the drop
-            // may wait for a page whose read needs a lock that this read holds.
+            // If the last byte takes too long, the old bytes are dropped without it, so that a slow
+            // data node doesn't keep them in use. The read must go on meanwhile: the drop may wait
+            // for a page, whose read needs a lock that this read holds.
             Err(_) => futures::join!(self.drop_from_other_caches(None), end).1,
         };
         self.drop_from_other_caches(end).await;
@@ -211,7 +227,8 @@ impl OpenInode {
         join_all(drops).await;
     }
 
-    /// Starts a refresh if one is due.
+    /// Starts a task that checks the file for changes by other clients and drops outdated bytes,
+    /// unless the file is known to be current or such a task is running.
     fn refresh_if_due(self: Arc<Self>) {
         let leased = self.shared.cluster.leased.attr(self.id);
         let state = self.state();
@@ -222,7 +239,8 @@ impl OpenInode {
         drop(state);
         self.state().refresh.is_running = true;
         tokio::spawn(async move {
-            // The semaphore is never closed.
+            // The result can be ignored: `acquire` fails only on a closed semaphore, and this one
+            // is never closed.
             let _permit = self.shared.refreshes.permits.acquire().await;
             if must_ask && self.state().opens > 0 {
                 self.ask_for_version().await;
@@ -234,14 +252,18 @@ impl OpenInode {
 }
 
 impl Shared {
-    /// Starts the refreshes that are due. One task calls this at each tick.
+    /// Checks each open file for changes by other clients, if its lease has ended. The maintenance
+    /// task calls this periodically.
     pub(crate) fn refresh_open_files(&self) {
-        // The table of inodes lacks those whose object was replaced.
+        // Goes through the open files, not the table of open inodes: that table lacks the inodes
+        // whose S3 object was replaced.
         let open = Vec::from_iter(self.files().values().map(|file| Arc::clone(&file.inode)));
         open.into_iter().for_each(OpenInode::refresh_if_due);
     }
 
-    /// Adds a cache of bytes. It may have old bytes of files that an earlier process has opened.
+    /// Registers the callback of another cache of file data, such as the kernel's page cache. That
+    /// cache may hold outdated bytes from the mount's previous server process, so the bytes of
+    /// recently changed open files are marked for dropping.
     pub(crate) fn add_byte_cache(&self, drop_bytes: DropBytes) {
         self.refreshes.caches().push(drop_bytes);
         let since = crate::base::now().0.saturating_sub(TAKEOVER_MAX.as_nanos() as i64);

@@ -1,4 +1,5 @@
-//! The tables of open files, their budgets, and the background work on them.
+//! The state that all calls of a file system share: the tables of open files and inodes, the memory
+//! limits, and the periodic maintenance task.
 
 use crate::Result;
 use crate::base::budget::Budget;
@@ -23,8 +24,8 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-/// Limit of ranges that one file system fetches into the nodes' caches at the same time. Advice for
-/// further ranges is ignored.
+/// Maximum number of byte ranges that are prefetched into the data nodes' caches at the same time.
+/// Further `WillNeed` advice is ignored.
 const RANGES_MAX: usize = 64;
 /// Interval of the background work, such as the check of buffers for old data.
 pub(crate) const TICK: Duration = Duration::from_millis(250);
@@ -39,26 +40,31 @@ pub(crate) struct Shared {
     pub(crate) runtime: Handle,
     pub(crate) write_budget: Budget,
     pub(crate) read_budget: Budget,
-    /// Limits the ranges that are fetched because of advice ([`crate::Advice`]).
+    /// Limits the number of byte ranges that are prefetched at the same time because of
+    /// [`crate::Advice::WillNeed`].
     pub(crate) advices: Arc<Semaphore>,
-    /// Data writes in flight.
+    /// Limits the number of write requests in flight to data nodes.
     pub(crate) window: Semaphore,
     inodes: Mutex<HashMap<InodeId, Arc<OpenInode>>>,
     files: Mutex<HashMap<u64, Arc<OpenFile>>>,
     /// The next number for an open file or an open inode.
     next_number: AtomicU64,
-    /// Files with lower numbers were opened by earlier processes.
+    /// The first handle number of this process. Files with lower numbers were opened by earlier
+    /// server processes of the mount.
     pub(crate) first_number: u64,
-    /// Closed handles that the metadata plane doesn't know of yet. They are sent at each tick, or
-    /// when there are many.
+    /// Handles that were closed here, but not yet released at the metadata plane. The maintenance
+    /// task sends them in one request; they are sent earlier if there are many.
     pending_releases: Mutex<Vec<SessionHandle>>,
-    /// Opens for reading since the last read.
+    /// Number of opens for reading since the last read. If it is high, the kernel serves the reads
+    /// from its page cache, and prefetching is useless.
     pub(crate) unread_opens: AtomicU32,
     pub(crate) locks: Locks,
     pub(crate) refreshes: Refreshes,
-    /// A lock for each file, so that only one task at a time claims or returns its end.
+    /// One mutex for each file, so that only one task at a time acquires or returns the right to
+    /// append to that file.
     end_claim_locks: Mutex<HashMap<InodeId, Arc<tokio::sync::Mutex<()>>>>,
-    /// When this client last removed a name. Link counts from before that time may be wrong.
+    /// When this client last removed or replaced a name. Link counts that were fetched before that
+    /// time may be too high.
     last_name_removal: Mutex<Option<Instant>>,
 }
 
@@ -67,7 +73,8 @@ pub(crate) fn no_attr() -> ClientError {
 }
 
 impl Shared {
-    /// Starts the background work on the current runtime.
+    /// Creates the shared state of a file system, and starts its maintenance task on the current
+    /// runtime.
     pub(crate) fn new(cluster: &Arc<cluster::Shared>) -> Arc<Self> {
         let config = &cluster.config;
         let first_number = crate::journal::sequence::first_number() << 1;
@@ -104,7 +111,8 @@ impl Shared {
         shared
     }
 
-    /// An even number that no earlier process has used.
+    /// Allocates a number for an open file or an open inode, which no earlier server process has
+    /// used. The number is even, because a handle's lowest bit marks a writer.
     pub(crate) fn new_number(&self) -> u64 {
         self.next_number.fetch_add(2, Ordering::Relaxed)
     }
@@ -125,7 +133,8 @@ impl Shared {
         self.inodes().get(&id).cloned()
     }
 
-    /// The lock under which the end of a file is claimed or returned.
+    /// The mutex that a task holds while it acquires or returns the right to append to the file
+    /// `id`.
     pub(crate) fn end_claim_lock(&self, id: InodeId) -> Arc<tokio::sync::Mutex<()>> {
         let mut end_claim_locks = lock(&self.end_claim_locks);
         // Removes locks that no task uses.
@@ -133,7 +142,8 @@ impl Shared {
         Arc::clone(end_claim_locks.entry(id).or_default())
     }
 
-    /// Records new attributes of an open file, and returns them with its uncommitted changes.
+    /// If the file is open, stores `attr` in its open inode, and returns the attributes with this
+    /// client's uncommitted changes applied. Otherwise returns `attr` unchanged.
     pub(crate) fn merge_attr(&self, attr: Attr) -> Attr {
         match self.inode(attr.inode) {
             None => attr,
@@ -195,7 +205,8 @@ impl Shared {
         }
     }
 
-    /// Queues the release of a closed handle that has nothing to commit.
+    /// Queues a closed handle for release at the metadata plane, in a later request with others.
+    /// The handle must have nothing left to commit.
     pub(crate) fn queue_release(self: &Arc<Self>, remote: SessionHandle) {
         let many = {
             let mut pending_releases = lock(&self.pending_releases);
@@ -229,7 +240,8 @@ impl Shared {
     }
 }
 
-/// Sends and commits old changes, drops old readahead data, and refreshes open files.
+/// The file system's periodic task. It sends and commits writes that were buffered for too long,
+/// drops old readahead data, and checks open files for changes by other clients.
 async fn run_maintenance(shared: Weak<Shared>) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -258,11 +270,13 @@ async fn run_maintenance(shared: Weak<Shared>) {
                 let freed = inode.state().blocks.expire(limit);
                 shared.read_budget.give(freed as usize);
             }
-            // A running commit includes these changes. A failed one is repeated next time.
+            // If a commit is running, none is started: that commit includes the old changes. If it
+            // fails, the next tick tries again.
             if commit_due && inode.committing.try_lock().is_ok() {
                 let inode = Arc::clone(&inode);
                 tokio::spawn(async move {
-                    // Readers on other clients learn only of the writes that a commit includes.
+                    // Waits briefly for buffered writes, so that the commit includes them. Readers
+                    // on other clients learn only of committed writes.
                     let _ = tokio::time::timeout(TICK, inode.drain()).await;
                     if let Err(e) = inode.commit().await {
                         tracing::warn!(inode = inode.id.0, error = %e, "commit failed");

@@ -6,17 +6,18 @@ use std::time::Duration;
 /// What to do after a data request whose reply was not `Ok`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// Send ("present") the grant to the core, then the request again.
+    /// Send the grant to the data node's core, which doesn't have it, and then send the request
+    /// again.
     Present,
-    /// Get a new grant, then send again.
+    /// Get a new grant from the leader, then send the request again.
     Regrant,
-    /// Get the cluster map and a new grant, then send again.
+    /// Fetch the cluster map and a new grant, then send the request again.
     MapAndRegrant,
-    /// Wait, then send again.
+    /// Wait for this time, then send the request again.
     Wait(Duration),
-    /// Wait, get the map, then send again.
+    /// Wait for this time, fetch the cluster map, then send the request again.
     WaitThenMap(Duration),
-    /// The nodes are full: wait while flushes make progress.
+    /// The data nodes are full. Retry after this pause, as long as flushes to S3 make progress.
     WaitForSpace(Duration),
     /// The file's object was changed in S3. Have the metadata plane compare the file with the
     /// object, then get a new grant. That fails with ESTALE if another tool changed the object.
@@ -24,9 +25,10 @@ pub(crate) enum Action {
     BackingChanged,
     /// The payload was damaged on the network: send it again.
     SendAgain,
-    /// Connect again, then send again.
+    /// Close the connection to the data node, connect again, and send the request again.
     Reconnect,
-    /// Try a few more times, because the session or the map may just be changing. Then EIO.
+    /// Retry a few times, because the session or the cluster map may just be changing. Then fail
+    /// with EIO.
     RetryLimited,
     /// Fail with EIO now.
     Fail,
@@ -34,9 +36,9 @@ pub(crate) enum Action {
     Refused(&'static str),
 }
 
-/// Pause if the server's reply has none.
+/// Pause before a retry, if the data node's reply doesn't ask for a particular pause.
 const PAUSE_DEFAULT: Duration = Duration::from_millis(20);
-/// Longest pause, even if the server asks for more.
+/// Maximum pause before a retry, even if the data node asks for a longer pause.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 fn pause(retry_after_ms: u32) -> Duration {

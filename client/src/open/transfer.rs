@@ -1,9 +1,11 @@
-//! Sends one range of one chunk to its primary, or fetches it, and handles every kind of refusal.
+//! Reads or writes one byte range within one chunk, at the primary of the chunk's placement group.
+//! Handles all retries.
 //!
 //! A read or a write is repeated until the reply is `Ok`, the reply is a final error, or the
-//! timeout is over. All attempts of a write have the same session and sequence number. While its
-//! result is unknown (the connection broke), the write is repeated under the same grant, so that
-//! the core can recognise it. Only a definite refusal lets it continue under a new grant (I5, I7).
+//! timeout is over. All attempts of a write have the same session and sequence number. While a
+//! write's result is unknown (the connection broke), the write is repeated under the same grant, so
+//! that the data node can recognise the duplicate. Only after a definite refusal may the write
+//! continue under a new grant (I5, I7).
 
 use crate::Result;
 use crate::base::config::{LANES, REQUEST_TIMEOUT, SPACE_TIMEOUT};
@@ -29,20 +31,24 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::Instrument;
 
-/// Reads up to this size have their own connection.
+/// Reads of up to this many bytes use a separate connection, so that they don't wait behind large
+/// transfers.
 const SMALL_READ_BYTES: u64 = 64 << 10;
-/// The lane of the connection for small reads.
+/// The index, among the connections to one core of a data node, of the connection that is reserved
+/// for small reads.
 pub(crate) const SMALL_LANE: u32 = LANES;
-/// Attempts after `BackingChanged`, `Forbidden`, `Internal` and `Corrupt`, before EIO.
+/// Maximum number of attempts of a request that gets `BackingChanged`, `Forbidden`, `Internal` or
+/// `Corrupt`. Then the request fails with EIO.
 const RETRIES_MAX: u32 = 6;
-/// Pauses between attempts after a lost connection. Each one is twice as long as the one before.
+/// The first pause before a retry after a lost connection. Each further pause is twice as long, up
+/// to the maximum below.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Longest pause while nodes are being started. All requests of a client share one request for the
-/// map.
+/// Maximum pause between retries while the cluster starts data nodes from zero. It can be short,
+/// because all waiting requests of a client share one request for the cluster map.
 const PAUSE_WAKE_MAX: Duration = Duration::from_millis(50);
-/// After this time without a reply, the client checks the cluster map. A node that hangs keeps its
-/// connections open, and another node may have taken over its groups.
+/// After this time without a reply, the client checks the cluster map. A data node that hangs keeps
+/// its connections open, and another node may have taken over its placement groups.
 const MAP_CHECK_AFTER: Duration = Duration::from_secs(1);
 /// Interval at which a write that waits for space checks whether flushes make progress.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -72,7 +78,8 @@ pub(crate) async fn prefetch(inode: &OpenInode, start: u64, end: u64) -> Result<
     t.run().await.map(drop)
 }
 
-/// Writes `data` at `start`, inside one chunk. Returns the generation under which the node took it.
+/// Writes `data` at the file offset `start`; the range must lie in one chunk. Returns the file's
+/// write generation under which the data node has stored the data.
 pub(crate) async fn write(
     inode: &OpenInode,
     start: u64,
@@ -89,9 +96,10 @@ pub(crate) async fn write(
         let span = tracing::debug_span!(target: RequestId::LOG, "write", request = %t.id());
         tracing::debug!(target: RequestId::LOG, parent: &span, inode = inode.id.0, start, end, "sent");
         let (frame, grant) = t.run().instrument(span).await?;
-        // A repeated write belongs to the generation of its first attempt, which may not be the
-        // grant's. Its end must be committed under that generation (R19). Otherwise the commit
-        // would undo a truncate that came between the attempts.
+        // Returns the write generation from the reply, not from the grant: a repeated write belongs
+        // to the generation of its first attempt. The write's end offset must be committed under
+        // that generation (R19), or the commit would undo a truncate that came between the
+        // attempts.
         if let Some(reply) = WriteReply::decode(&frame.body) {
             return Ok(reply.generation);
         }
@@ -101,7 +109,8 @@ pub(crate) async fn write(
     }
 }
 
-/// The bytes `start..end` from a reply, which has whole blocks.
+/// Verifies the checksums of a read's reply, which has whole blocks, and returns the bytes of the
+/// file range `start..end`.
 pub(crate) fn check_read(
     frame: &Frame,
     start: u64,
@@ -153,7 +162,8 @@ pub(crate) async fn exchange(
         let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
         return Ok((status, frame, retry));
     }
-    // Marked before the reply, so that other requests can follow under this grant at once.
+    // The grant is marked as sent before the reply arrives, so that other requests on this
+    // connection needn't send it again.
     link.mark_presented(inode, Some(tag));
     let [presented, frame] = link.present_and_call(&grant.signed, request).await?;
     let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
@@ -166,7 +176,7 @@ pub(crate) async fn exchange(
     Ok((status, frame, retry))
 }
 
-/// The payload of a write.
+/// The data of a write request, with its checksums and its sequence number.
 struct Outgoing {
     data: Bytes,
     crcs: Vec<u8>,
@@ -183,28 +193,31 @@ struct Transfer<'a> {
     /// Flags of the request's header.
     flags: u16,
     deadline: Instant,
-    /// Set at the first `NoSpace` reply.
+    /// The state of the wait for free space on the data nodes. `None` until the first `NoSpace`
+    /// reply.
     space: Option<SpaceWait>,
-    /// A grant that a core has refused.
+    /// The grant that a data node has last refused. The next attempt needs another grant.
     refused: Option<Arc<GrantState>>,
     /// The grant of an attempt that got no reply. The write must be repeated under the same grant.
     in_doubt_grant: Option<Arc<GrantState>>,
-    /// The group's epoch at the last attempt.
+    /// The placement group's epoch at the last attempt.
     sent_in: PgEpoch,
-    /// The epoch of the first attempt without a reply. If the group's record of applied writes was
-    /// started again since then, the primary can't know whether the write was applied (R27).
+    /// The placement group's epoch at the first attempt that got no reply. If the placement group
+    /// has lost its record of applied writes since that epoch, the primary can't know whether this
+    /// write was applied (R27).
     unanswered_in: Option<PgEpoch>,
     tries: u32,
     regrants: u32,
     pause: Duration,
 }
 
-/// A write's wait for space on the nodes.
+/// The state of a write that waits for free space on the data nodes.
 struct SpaceWait {
     /// When the write fails with ENOSPC, unless flushes make progress.
     until: Instant,
     polled: Instant,
-    /// Dirty bytes and upload steps at the last poll.
+    /// The cluster's dirty bytes and its count of upload steps at the last poll. A change in either
+    /// shows that flushes to S3 make progress.
     seen: Option<(u64, u64)>,
 }
 
@@ -230,13 +243,14 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Records that the last attempt of a write may have been applied. Refusals of later attempts
-    /// don't change that.
+    /// Records that the last attempt of a write got no reply, and so may have been applied. This
+    /// stays true even if later attempts are refused.
     fn unanswered(&mut self) {
         self.unanswered_in.get_or_insert(self.sent_in);
     }
 
-    /// The request's id. A write that got no reply keeps the id from the session that sent it.
+    /// The request's id for logs and errors. A write that got no reply keeps the id of the session
+    /// in which it was sent.
     fn id(&self) -> RequestId {
         let sent_by = self.in_doubt_grant.as_ref().map(|grant| grant.grant.session);
         let session = sent_by.unwrap_or_else(|| self.shared.session.current().0);
@@ -268,7 +282,8 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// Waits, longer each time (a lost connection, a missing node).
+    /// Pauses before a retry, twice as long as the previous time. Used after a lost connection, or
+    /// while a data node is missing. Fails with `why` at the deadline.
     async fn wait_longer(&mut self, why: String) -> Result<()> {
         let pause = self.pause;
         self.pause = (pause * 2).min(PAUSE_MAX);
@@ -289,8 +304,9 @@ impl<'a> Transfer<'a> {
         self.shared.map.refresh(&self.shared.meta, map.version, wake, deadline).await
     }
 
-    /// The connection to use. Small reads have their own, so that they don't wait behind a large
-    /// reply, and many of them share a system call on both sides.
+    /// Chooses which of the connections to the data node's core carries this request. Small reads
+    /// have their own connection, so that they don't wait behind a large reply, and so that many of
+    /// them share a system call on both sides.
     fn lane(&self, chunk: ChunkIndex) -> u32 {
         let small = self.outgoing.is_none() && self.end - self.start <= SMALL_READ_BYTES;
         if small { SMALL_LANE } else { chunk.0 % LANES }
@@ -327,7 +343,8 @@ impl<'a> Transfer<'a> {
                 return Err(self.lost());
             }
             let Some(primary) = entry.primary() else {
-                // The cluster is scaled to zero. This request for the map starts the nodes again.
+                // The placement group has no primary, because the cluster is scaled to zero. This
+                // request for the cluster map makes the cluster start data nodes.
                 self.map_newer_than(&map, true).await?;
                 self.pause = self.pause.min(PAUSE_WAKE_MAX);
                 self.wait_longer(
@@ -387,7 +404,7 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Counts an attempt that has ended.
+    /// Adds a finished attempt to the client's stats of reads or writes.
     fn count(&self, sent: std::time::Instant, reply: Option<&Header>) {
         let (counters, done) = (&self.shared.counters, reply.filter(|r| r.status == Status::Ok));
         if self.outgoing.is_some() {
@@ -400,8 +417,9 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Returns when an attempt has timed out, or another core is the group's primary. An attempt
-    /// with a quick reply costs only one timer.
+    /// Returns the error with which a pending attempt is given up: when the attempt has timed out,
+    /// or when the placement group has got another primary. An attempt with a quick reply costs
+    /// only one timer.
     async fn timeout_or_move(
         &self,
         link: &Link,
@@ -417,7 +435,8 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Returns when another core is the group's primary.
+    /// Polls the cluster map until the primary of the placement group `pg` is no longer the core
+    /// `from`.
     #[boxed]
     async fn moved(&self, map: &ClusterMap, pg: PgId, from: CoreRef) {
         let mut known = map.version;
@@ -434,7 +453,8 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Makes one attempt.
+    /// Sends the read or write request once, and returns the status, the reply and its
+    /// `retry_after_ms`.
     async fn exchange(
         &self,
         link: &Link,
@@ -469,7 +489,8 @@ impl<'a> Transfer<'a> {
         exchange(link, grant, Frame::new(header, body, payload)).await
     }
 
-    /// Carries out an action of the table in `status.rs`, so that the next attempt may succeed.
+    /// Handles a refused attempt by carrying out `action` (see `status.rs`), so that the next
+    /// attempt may succeed.
     #[boxed]
     async fn react(
         &mut self,
@@ -487,8 +508,8 @@ impl<'a> Transfer<'a> {
         match action {
             Action::Present => {
                 link.mark_presented(self.inode.id, None);
-                // If the core asks again, it has another grant for the file. Only a newer grant
-                // replaces that one.
+                // If the data node asks for the grant a second time, it already holds a different
+                // grant for the file, which only a newer grant replaces. So a new grant is fetched.
                 if self.regrants > 0 {
                     self.refused = Some(grant);
                 }
@@ -510,8 +531,9 @@ impl<'a> Transfer<'a> {
             }
             Action::WaitForSpace(pause) => self.wait_for_space(pause).await?,
             Action::BackingChanged => {
-                // If another tool has changed the object, the next grant fails with `Stale`. If it
-                // was a flush or a rename of this cluster, the next grant has a new layout.
+                // Has the leader compare the file with its S3 object. If another tool has changed
+                // the object, the request for the next grant fails with `Stale`. If this cluster
+                // changed it, by a flush or a rename, the next grant has the new layout.
                 let _ = self.shared.query(Query::Compare(self.inode.id)).await;
                 self.refused = Some(grant);
                 self.retry_limited(why).await?;
@@ -533,8 +555,9 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// One or two refusals of a grant are normal. More of them come from a race with seals or
-    /// truncates of other clients; then each pause is longer.
+    /// Counts a refused grant, and pauses before the next attempt. One or two refusals are normal,
+    /// and get no pause. More refusals come from a race with seals or truncates by other clients;
+    /// then each pause is longer.
     async fn regrant_slowly(&mut self, why: String) -> Result<()> {
         self.regrants += 1;
         match self.regrants {
@@ -550,7 +573,8 @@ impl<'a> Transfer<'a> {
             polled: now,
             seen: None,
         });
-        // A write that was queued behind a failed write has already waited, and fails at once.
+        // If another write to this file has just failed for lack of space, this write fails at
+        // once: it was queued behind that write, and so has waited long enough.
         let lacked = self.inode.state().last_no_space;
         if now >= space.until || lacked.is_some_and(|at| at.elapsed() < SPACE_POLL_INTERVAL) {
             return Err(ClientError::NoSpace(self.id()));
@@ -559,7 +583,8 @@ impl<'a> Transfer<'a> {
         if space.seen.is_none() || space.polled.elapsed() >= SPACE_POLL_INTERVAL {
             space.polled = Instant::now();
             if let Ok(QueryReply::StatFs(s)) = self.shared.query(Query::StatFs).await {
-                // Full nodes take no new data, so a change means that flushes make progress.
+                // Full data nodes take no new data, so any change in these counters means that
+                // flushes to S3 make progress. Then the timeout starts again.
                 let seen = (s.dirty_bytes, s.upload_steps);
                 if space.seen.replace(seen).is_some_and(|before| before != seen) {
                     space.until = Instant::now() + SPACE_TIMEOUT;

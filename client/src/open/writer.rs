@@ -1,4 +1,5 @@
-//! Writes: into the buffer, and from there to the nodes in the background.
+//! The write path: copies writes into the inode's buffer, and sends them to the data nodes in the
+//! background.
 
 use crate::Result;
 use crate::base::begin::begin;
@@ -16,15 +17,16 @@ use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::Semaphore;
 
-/// The writing thread sends segments up to this size itself. Larger ones get a task.
+/// Maximum size of a segment that the writing thread begins to send itself. For a larger segment a
+/// task is spawned.
 const SEND_HERE_MAX: usize = 64 << 10;
 
-/// Segments to be sent.
+/// Segments of the write buffer that are ready to be sent, as pairs of file offset and data.
 pub(crate) type Ready = Vec<(u64, Bytes)>;
 
-/// The part of a client's write buffer and of its writes in flight that the files of one user may
-/// take. The limit protects other users, because a user can make their own writes wait for a grant
-/// indefinitely (R126).
+/// A per-user limit on a client's write buffer and on its writes in flight. It protects other users
+/// of the same client, because a user can make their own writes wait for a grant indefinitely
+/// (R126).
 #[derive(Debug)]
 pub struct WriteShare {
     bytes: Budget,
@@ -32,7 +34,8 @@ pub struct WriteShare {
 }
 
 impl WriteShare {
-    /// A share of three quarters of the limits in `config`.
+    /// Creates a per-user limit of three quarters of the write buffer and of the writes in flight
+    /// that `config` allows.
     pub fn of(config: &Config) -> Self {
         let part = |all: usize| (all - all / 4).max(1);
         let window = Semaphore::new(part(config.write_window));
@@ -40,7 +43,8 @@ impl WriteShare {
     }
 }
 
-/// Segments that a write made ready. Dropping this sends them, so the writer's reply can go first.
+/// The buffered segments that a write has made ready for sending. They are sent when this value is
+/// dropped, so the caller can reply to the writing program first.
 #[must_use]
 pub struct Unsent {
     inode: Arc<OpenInode>,
@@ -67,8 +71,8 @@ impl Drop for Unsent {
 }
 
 impl OpenInode {
-    /// Reserves space in the write buffer, and in the user's share of it. `false`: one of them is
-    /// full.
+    /// Reserves `bytes` in the client's write buffer, and in the user's share of that buffer.
+    /// Returns `false`, and reserves nothing, if either is full.
     pub(crate) fn try_reserve_buffer(&self, bytes: usize) -> bool {
         let own = self.share.get().map(|share| &share.bytes);
         if !own.is_none_or(|own| own.try_take(bytes)) {
@@ -84,7 +88,7 @@ impl OpenInode {
     /// Waits for space in the write buffer, and reserves it.
     pub(crate) async fn reserve_buffer(&self, bytes: usize) -> Result<()> {
         let own = self.share.get().map(|share| &share.bytes);
-        // Nothing is reserved during the wait, because the caller may be interrupted.
+        // No space is reserved during the wait, so that an interrupted caller leaks no reservation.
         while !self.try_reserve_buffer(bytes) {
             for budget in own.into_iter().chain([&self.shared.write_budget]) {
                 unless_aborted(budget.wait_for(bytes, || self.shared.send_all_buffers()).map(Ok))
@@ -123,7 +127,8 @@ impl OpenInode {
         if replayed_write_offset().is_some() {
             return Ok(());
         }
-        // In pieces, so that a write can be larger than the buffer.
+        // The data is buffered in pieces of one segment, so that a write can be larger than the
+        // whole buffer.
         for (i, piece) in data.chunks(self.shared.cluster.config.segment_bytes.max(1)).enumerate() {
             let at = offset + (i * self.shared.cluster.config.segment_bytes.max(1)) as u64;
             self.write_piece(at, piece).await?;
@@ -155,7 +160,8 @@ impl OpenInode {
         }
     }
 
-    /// Copies a write for which the budget was already taken. Returns the segments to send now.
+    /// Copies a write into the buffer. The caller must have reserved `data.len()` bytes of buffer
+    /// space. Returns the segments to send now.
     pub(crate) fn buffer_write(
         &self,
         state: &mut InodeState,
@@ -166,7 +172,7 @@ impl OpenInode {
         state.note_writer(offset);
         let grown = state.buffer.write(offset, data, Instant::now());
         state.note_write(crate::base::now());
-        // A write after utimes replaces the time that was set.
+        // A write sets the mtime to now, so it cancels a deferred mtime from an earlier utimes.
         state.set.mtime = None;
         if state.is_new {
             state.buffer.send_first_write_early();
@@ -175,8 +181,8 @@ impl OpenInode {
         Ok(state.buffer.take_ready())
     }
 
-    /// Sends segments from the buffer. The caller must not hold the state's lock, because replies
-    /// need it.
+    /// Starts to send the `ready` segments to the data nodes. The caller must not hold the lock on
+    /// the inode's state, because the sending takes that lock.
     pub(crate) fn send_all(self: &Arc<Self>, ready: Ready) {
         for (start, data) in ready {
             let len = data.len();
@@ -192,7 +198,8 @@ impl OpenInode {
     async fn send(self: Arc<Self>, start: u64, data: Bytes) {
         let end = start + data.len() as u64;
         let (result, ticket) = {
-            // The semaphores are never closed, so this can't fail.
+            // The results can be ignored: `acquire` fails only on a closed semaphore, and these are
+            // never closed.
             let _own = match self.share.get() {
                 Some(share) => Some(share.window.acquire().await),
                 None => None,
@@ -203,7 +210,8 @@ impl OpenInode {
         };
         let (completed, freed, ready) = {
             let mut state = self.state();
-            // Readahead data lacks these bytes, and from now on the buffer doesn't add them.
+            // Drops the readahead blocks of this range. They may predate the write, and from now on
+            // reads no longer get the written bytes from the buffer.
             let freed = state.blocks.invalidate(start, end);
             match result {
                 Ok(generation) => {
@@ -217,7 +225,8 @@ impl OpenInode {
                     state.fail(e);
                 }
             }
-            // The result must be in the journal before the segment leaves it.
+            // The write's end offset or failure must be in the journal before the segment is erased
+            // from it. Otherwise a crash in between would lose the write unnoticed.
             state.save();
             (state.buffer.complete(start), freed, state.buffer.take_ready())
         };

@@ -12,18 +12,18 @@ use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, TimeChange};
 use ebb_metaplane_protocol::op::Replace;
 
-/// What [`FileSystem::copy`] has copied.
+/// The numbers of files, directories and bytes that [`FileSystem::copy`] has copied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Copied {
-    /// Files, links and special files.
+    /// Number of files, symbolic links and special files that were copied.
     pub files: u64,
-    /// Directories.
+    /// Number of directories that were copied.
     pub directories: u64,
-    /// Bytes of the files.
+    /// Total size of the copied files, in bytes.
     pub bytes: u64,
 }
 
-/// The temporary name of a copy, which is removed if the call is cancelled.
+/// Removes a partial copy, under its temporary name, if the call that makes the copy is cancelled.
 struct Unfinished(Option<(FileSystem, InodeId, Vec<u8>)>);
 
 impl Drop for Unfinished {
@@ -48,7 +48,8 @@ impl FileSystem {
     pub async fn copy(&self, from: &[u8], to: &[u8]) -> Result<Copied> {
         let source = self.resolve_following(from).await?;
         let (parent, name) = self.resolve_parent(to).await?;
-        // The rename at the end would refuse the second case, too, but only after all the work.
+        // Refuses a copy onto the source itself, or onto a directory with entries. The final rename
+        // would refuse the latter, too, but only after all the copying.
         match self.lookup(parent.inode, &name).await {
             Ok(old) if old.inode == source.inode => {
                 return Err(FsError::Invalid("they are the same file".into()).into());
@@ -115,14 +116,14 @@ impl FileSystem {
                     self.symlink(dir, &name, &target, owner).await?;
                 }
                 kind => {
-                    // The size of a device is its number.
+                    // For a device file, the `size` attribute holds the device number.
                     let device = source.size as u32;
                     let made = self.mknod(dir, &name, kind, device, source.mode, owner).await?;
                     times.push((made.inode, mtime_of(&source)));
                 }
             }
         }
-        // Last, because each new name changes the time of its directory.
+        // The mtimes are set last, because each new entry changes the mtime of its directory.
         for (inode, set) in times {
             self.setattr(inode, set).await?;
         }
@@ -143,7 +144,9 @@ impl FileSystem {
         }
     }
 
-    /// Fills a new file, and closes it. `place`: the name that it gets, if it has none yet.
+    /// Copies the content and mtime of `source` into the new file `to`, and closes `to`. If `to`
+    /// has no name yet, `place` is the directory and name that it gets. Returns the number of
+    /// bytes.
     async fn copy_file(
         &self,
         source: &Attr,

@@ -15,19 +15,21 @@ use ebb_metaplane_protocol::{FsError, Query, QueryReply};
 use futures::stream::{StreamExt, TryStreamExt};
 use std::ops::Range;
 
-/// Limit of symbolic links in one path.
+/// Maximum number of symbolic links that are followed in one path.
 const LINKS_MAX: usize = 40;
-/// Entries per request.
+/// Number of directory entries that one listing request asks for.
 const PAGE: u32 = 1000;
-/// Names that are removed at a time.
+/// Maximum number of unlink requests in flight during a recursive removal.
 const REMOVED_AT_ONCE: usize = 16;
-/// Attempts to open a path whose file is replaced again and again.
+/// Maximum number of attempts to open a path, if its file is replaced between each look-up and
+/// open.
 const ATTEMPTS: usize = 10;
 
 /// An entry that [`FileSystem::walk`] visits.
 #[derive(Clone, Debug)]
 pub struct WalkEntry {
-    /// Path from the root of the walk, components joined by `/`; empty for the root itself.
+    /// The entry's path relative to the directory at which the traversal began, with `/` between
+    /// components. Empty for that directory itself.
     pub path: Vec<u8>,
     /// The entry's attributes.
     pub attr: Attr,
@@ -54,7 +56,8 @@ pub fn components(path: &[u8]) -> Result<Vec<Vec<u8>>> {
     Ok(out)
 }
 
-/// `None` if another client has removed the name, or the directory.
+/// Turns the error `NotFound` into `Ok(None)`, for steps where another client may have removed the
+/// name or its directory first.
 fn unless_removed<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(ClientError::Fs(FsError::NotFound)) => Ok(None),
@@ -63,14 +66,16 @@ fn unless_removed<T>(result: Result<T>) -> Result<Option<T>> {
 }
 
 impl FileSystem {
-    /// Passes on the result of a call on names in `dirs`. If one of these directories was removed,
-    /// turns ESTALE into ENOENT, as Linux does.
+    /// Returns `result`, the result of a call on names in the directories `dirs`. If the call
+    /// failed with ESTALE because one of those directories was removed, returns ENOENT instead, as
+    /// Linux does.
     pub async fn in_dirs<T>(&self, dirs: &[InodeId], result: Result<T>) -> Result<T> {
         if result.as_ref().is_err_and(|e| e.errno() == nix::libc::ESTALE) {
             for dir in dirs.iter().filter(|dir| self.shared.cluster.synthetic_path(**dir).is_none())
             {
-                // The cache is bypassed, because the removal may still be waiting for this client's
-                // lease.
+                // Asks the leader, not the cache: the directory's removal may still be waiting for
+                // the recall of this client's lease, and the cache would show the directory as
+                // existing.
                 let cluster = &self.shared.cluster;
                 let found =
                     cluster.query_as(cluster.session.current().0, Query::GetAttr(*dir)).await;
@@ -84,9 +89,10 @@ impl FileSystem {
         result
     }
 
-    /// Whether ESTALE for an inode means that it was removed. `false`: the inode number is from
-    /// before an `ebb down`, or the token has lost the volume, so the file may still exist.
-    /// [`VolumeId::NONE`] stands for an unknown volume. Takes up to two requests.
+    /// Whether an ESTALE for `inode` means that the inode was removed. `false`: the file may still
+    /// exist, because the inode number is from before an `ebb down`, or because the token has lost
+    /// access to `volume`. Pass [`VolumeId::NONE`] if the volume is unknown. Sends up to two
+    /// requests.
     #[async_recursion::async_recursion]
     pub async fn is_in_reach(&self, inode: InodeId, volume: VolumeId) -> Result<bool> {
         // The leader is asked, because the cached map and rights may be out of date.
@@ -113,7 +119,8 @@ impl FileSystem {
         if path.is_empty() {
             return self.getattr(InodeId::ROOT).await;
         }
-        // One look-up per name, so that each is cached.
+        // Each component is looked up separately, so that each directory entry is cached for later
+        // paths.
         let mut attr: Option<Attr> = None;
         for name in &path {
             let at = attr.map_or(InodeId::ROOT, |dir| dir.inode);
@@ -126,7 +133,8 @@ impl FileSystem {
     pub async fn resolve_following(&self, path: &[u8]) -> Result<Attr> {
         let mut todo = components(path)?;
         let mut links = 0;
-        // Most paths have no links.
+        // Fast path: most paths have no symbolic links, so the path is first resolved without
+        // following any.
         match self.resolve_components(todo.clone()).await {
             Ok(attr) if attr.kind != FileKind::Symlink => return Ok(attr),
             Err(ClientError::Fs(FsError::NotDirectory)) | Ok(_) => {}
@@ -187,8 +195,8 @@ impl FileSystem {
         cluster.leased.inode_at(from, &path[depth..])
     }
 
-    /// Opens a file for reading. If another file gets its name between the look-up and the open,
-    /// that one is opened.
+    /// Opens the file at `path` for reading. If the file is replaced between the look-up and the
+    /// open, the new file is opened.
     pub async fn open_path(&self, path: &[u8]) -> Result<OpenedFile> {
         if self.cached_inode(&components(path)?).is_none() {
             let (dir, name) = self.resolve_parent(path).await?;
@@ -218,13 +226,14 @@ impl FileSystem {
         if let Some(bytes) =
             self.cached_inode(&components(path)?).and_then(|i| self.cached_bytes(i))
         {
-            // A loop of such reads must not starve the tasks that answer recalls.
+            // Yields to the runtime now and then. A loop of cached reads never waits, and would
+            // starve the tasks that answer the leader's recalls.
             tokio::task::consume_budget().await;
             return Ok(bytes);
         }
         match self.read_opened(self.open_path(path).await?).await {
-            // Another tool has replaced the file, or it was lost with its node. A second open by
-            // path finds the new file, or fails.
+            // Another S3 tool has replaced the file, or the file was lost with its data node. A
+            // second open by path finds the new file, or fails.
             Err(ClientError::Stale) => self.read_opened(self.open_path(path).await?).await,
             result => result,
         }
@@ -271,7 +280,8 @@ impl FileSystem {
         let block = self.shared.cluster.config.read_block_bytes;
         let (mut at, end) = (range.start, range.end);
         while at < end {
-            // A read within one readahead block copies nothing.
+            // Each piece ends at the boundary of a readahead block, because a read within one block
+            // needs no copy.
             let piece = self.read(handle, at, (block - at % block).min(end - at)).await?;
             if piece.is_empty() {
                 break;
@@ -279,7 +289,8 @@ impl FileSystem {
             take(&piece);
             at += piece.len() as u64;
             if at < end {
-                // Yields, because no read waits if readahead is faster than `take`.
+                // Yields to other tasks. If readahead is faster than `take`, no read ever waits,
+                // and this loop would block the thread.
                 tokio::task::yield_now().await;
             }
         }
@@ -325,7 +336,8 @@ impl FileSystem {
         if attr.kind != FileKind::Directory {
             return self.in_dirs(&[parent], self.unlink(parent, name).await).await;
         }
-        // The deepest entries first, without recursion, and a directory when it is empty.
+        // Walks the tree depth first, with a stack instead of recursion. A directory is removed
+        // once its listing is empty.
         let mut stack = vec![(parent, name.to_vec(), attr.inode)];
         while let Some((parent, name, dir)) = stack.last().cloned() {
             let listed = self.in_dirs(&[dir], self.read_names(dir, b"", 256).await).await;
@@ -341,7 +353,8 @@ impl FileSystem {
             }
             let (dirs, files): (Vec<_>, Vec<_>) =
                 page.into_iter().partition(|entry| entry.attr.kind == FileKind::Directory);
-            // Collected: with a closure in it, rustc does not see that the future is `Send`.
+            // The futures are collected into a `Vec` first. If the stream held the closure, rustc
+            // could not prove that this function's future is `Send`.
             let removed: Vec<_> =
                 files.iter().map(|entry| self.unlink_if_there(dir, &entry.name)).collect();
             futures::stream::iter(removed)

@@ -20,9 +20,9 @@ impl Device {
         Self(device.into())
     }
 
-    /// A buffer for any request. It is filled with ones, so that all its pages are allocated. If
-    /// the process were killed while the kernel waits for a page, the request would fail, and not
-    /// be resent.
+    /// Allocates a buffer that is large enough for any kernel request. It is filled with ones, so
+    /// that all its pages are resident. If the process were killed while the kernel faults in a
+    /// page of the buffer, that request would fail instead of being resent.
     pub(crate) fn buffer() -> Vec<u8> {
         vec![1; REQUEST_BYTES as usize + 4096]
     }
@@ -49,7 +49,8 @@ impl Device {
         }
     }
 
-    /// Writes one message. The device takes it whole, or not at all.
+    /// Writes one reply or notification to /dev/fuse. The kernel takes the message whole, or not at
+    /// all.
     fn write(&self, unique: u64, code: i32, body: &[u8], data: &[u8]) -> io::Result<()> {
         let mut header = [0; 16];
         header[..4].copy_from_slice(&((16 + body.len() + data.len()) as u32).to_ne_bytes());
@@ -78,15 +79,16 @@ impl Device {
         self.write(0, NOTIFY_RESEND, &[], &[]).is_ok()
     }
 
-    /// Puts bytes of a file into the page cache. The kernel waits for reads and writes of these
-    /// pages, and extends the file if it ends before them. `false`: the kernel has no such node.
+    /// Writes bytes of a file into the kernel's page cache (FUSE_NOTIFY_STORE). The kernel waits
+    /// for running reads and writes of these pages, and grows the file's size to cover the bytes.
+    /// `false`: the kernel doesn't know this node id.
     pub(crate) fn store(&self, node: u64, offset: u64, data: &[u8]) -> bool {
         let body = Body::default().u64(node).u64(offset).u32(data.len() as u32).u32(0);
         self.write(0, NOTIFY_STORE, &body, data).is_ok()
     }
 
-    /// Makes the kernel drop a node's attributes. With `pages` also its pages: then this waits for
-    /// the node's reads and writes.
+    /// Makes the kernel drop the cached attributes of a node id. With `pages`, the kernel also
+    /// drops the cached pages, and this call then waits for the file's running reads and writes.
     pub(crate) fn invalidate(&self, node: u64, pages: bool) {
         let from: i64 = if pages { 0 } else { -1 };
         let body = Body::default().u64(node).u64(from as u64).u64(0);

@@ -14,5 +14,5 @@ pub(crate) use device::Device;
 pub(crate) use reply::{Body, Entry, Listing, open};
 pub(crate) use request::{Io, Operation, RESENT, Request};
 
-/// The largest read or write.
+/// Maximum number of bytes in one read or write request from the kernel.
 pub(crate) const REQUEST_BYTES: u32 = 1 << 20;

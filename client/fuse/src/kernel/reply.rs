@@ -7,9 +7,10 @@ use std::time::Duration;
 
 /// Flags of the reply to an open.
 pub(crate) mod open {
-    /// Reads and writes bypass the kernel's pages.
+    /// FOPEN_DIRECT_IO: reads and writes of this open file bypass the kernel's page cache.
     pub(crate) const DIRECT_IO: u32 = 1;
-    /// The kernel keeps the pages that it has.
+    /// FOPEN_KEEP_CACHE: the kernel keeps the file's cached pages instead of dropping them at this
+    /// open.
     pub(crate) const KEEP_CACHE: u32 = 2;
 }
 
@@ -17,20 +18,21 @@ pub(crate) mod open {
 const MINOR_MIN: u32 = 28;
 /// The minor version that this code speaks.
 const MINOR: u32 = 40;
-/// Limit of background requests (such as readahead) in flight.
+/// Maximum number of background requests, such as readahead, that the kernel may have in flight.
 const BACKGROUND_MAX: u16 = 64;
 /// Unit of `st_blocks`.
 const SECTOR_BYTES: u64 = 512;
 /// Shown in `st_blksize`, and the unit of statfs(2).
 const BLOCK_BYTES: u32 = 4096;
-/// Free space and free inodes that `df` shows. S3 has no size.
+/// The free space that `df` shows, and below it the free inodes. Both are arbitrary large numbers,
+/// because S3 has no capacity limit.
 const FREE_BYTES: u64 = 1 << 50;
 const FREE_INODES: u64 = 1 << 36;
 /// Size of `fuse_entry_out`, and of `fuse_dirent` without its name.
 const ENTRY_BYTES: usize = 128;
 const DIRENT_BYTES: usize = 24;
 
-/// The features that every mount asks for, by their bits.
+/// The FUSE features that every mount asks for in its reply to INIT, as bit positions.
 const FEATURES: [u32; 13] = [
     0,  // ASYNC_READ
     3,  // ATOMIC_O_TRUNC
@@ -46,7 +48,8 @@ const FEATURES: [u32; 13] = [
     30, // INIT_EXT
     36, // DIRECT_IO_ALLOW_MMAP: appended files can be mapped
 ];
-/// POSIX_LOCKS and FLOCK_LOCKS.
+/// The feature bits FUSE_POSIX_LOCKS and FUSE_FLOCK_LOCKS, which make the kernel pass file locks to
+/// the mount.
 const LOCKS: u64 = 1 << 1 | 1 << 10;
 const HAS_RESEND: u64 = 1 << 39;
 
@@ -62,11 +65,12 @@ impl std::ops::Deref for Body {
     }
 }
 
-/// An inode under a name.
+/// A directory entry in a reply (`fuse_entry_out`): the FUSE node id, the attributes, and how long
+/// the kernel may cache them.
 pub(crate) struct Entry<'a> {
     pub(crate) node: u64,
     pub(crate) attr: &'a Attr,
-    /// How long the kernel may use the name, and the attributes.
+    /// How long the kernel may cache the name. `attr_ttl` is the same for the attributes.
     pub(crate) name_ttl: Duration,
     pub(crate) attr_ttl: Duration,
 }
@@ -85,7 +89,8 @@ impl Init {
         (self.version >= (7, MINOR_MIN)).then_some(body)
     }
 
-    /// Whether the kernel can send requests again.
+    /// Whether the kernel can resend unanswered requests to a new server process (Linux 6.9 and
+    /// later).
     pub(crate) fn can_resend(&self) -> bool {
         self.features & HAS_RESEND != 0
     }
@@ -122,7 +127,7 @@ impl Body {
         self.bytes(&n.to_ne_bytes())
     }
 
-    /// `fuse_attr`.
+    /// Appends the attributes as a `struct fuse_attr`.
     fn attr(self, a: &Attr) -> Self {
         let (size, device) = match a.kind {
             FileKind::CharDevice | FileKind::BlockDevice => (0, a.size as u32),
@@ -136,12 +141,14 @@ impl Body {
         body.u32(device).u32(BLOCK_BYTES).u32(0)
     }
 
-    /// `fuse_attr_out`.
+    /// Builds the reply to GETATTR or SETATTR (`fuse_attr_out`), which the kernel may cache for
+    /// `ttl`.
     pub(crate) fn attributes(a: &Attr, ttl: Duration) -> Self {
         Self::default().u64(ttl.as_secs()).u32(ttl.subsec_nanos()).u32(0).attr(a)
     }
 
-    /// Adds a `fuse_entry_out`. Inode numbers are never used again, so the generation is 0.
+    /// Appends a `fuse_entry_out`. Its generation field is 0, because inode numbers are never
+    /// reused.
     pub(crate) fn entry(self, e: &Entry<'_>) -> Self {
         let body = self.u64(e.node).u64(0).u64(e.name_ttl.as_secs()).u64(e.attr_ttl.as_secs());
         body.u32(e.name_ttl.subsec_nanos()).u32(e.attr_ttl.subsec_nanos()).attr(e.attr)
@@ -153,12 +160,13 @@ impl Body {
         self.u64(handle | direct).u32(flags).u32(0)
     }
 
-    /// `fuse_write_out`, or `fuse_getxattr_out`.
+    /// Builds a reply that has only a byte count: `fuse_write_out` or `fuse_getxattr_out`.
     pub(crate) fn size(bytes: u32) -> Self {
         Self::default().u32(bytes).u32(0)
     }
 
-    /// `fuse_lk_out`: the lock that is in the way, if any.
+    /// Builds the reply to GETLK (`fuse_lk_out`): the conflicting lock, or F_UNLCK if there is
+    /// none.
     pub(crate) fn locked(lock: Option<Locked>) -> Self {
         let kind = |l: &Locked| if l.exclusive { libc::F_WRLCK } else { libc::F_RDLCK };
         let (start, end, kind, pid) =
@@ -166,7 +174,7 @@ impl Body {
         Self::default().u64(start).u64(end.min(OFFSET_MAX)).u32(kind as u32).u32(pid)
     }
 
-    /// `fuse_statfs_out`.
+    /// Builds the reply to STATFS (`fuse_statfs_out`).
     pub(crate) fn statfs(s: &StatFs) -> Self {
         let block = u64::from(BLOCK_BYTES);
         let (used, free) = (s.used_bytes.div_ceil(block), FREE_BYTES / block);
@@ -189,8 +197,9 @@ impl Listing {
         Self { body: Body::default(), capacity: capacity as usize, is_plus }
     }
 
-    /// Adds a name, and the offset after it. `false`: the reply is full. `entry` is called only if
-    /// the kernel gets its result.
+    /// Appends a directory entry; `offset` is the position of the next entry. Returns `false` if
+    /// the reply is full. `entry` supplies the attributes for READDIRPLUS, and is called only if
+    /// the kernel will get them.
     pub(crate) fn add<'a>(
         &mut self,
         name: &[u8],
@@ -207,7 +216,8 @@ impl Listing {
         let body = std::mem::take(&mut self.body);
         let body = match self.is_plus.then(entry).flatten() {
             Some(entry) => body.entry(&entry),
-            // The node 0 means a name without attributes.
+            // An all-zero `fuse_entry_out` (node id 0) tells the kernel that this entry has only a
+            // name, and no attributes.
             None => body.bytes(&[0; ENTRY_BYTES][..before]),
         };
         let d_type = kind.map_or(libc::DT_UNKNOWN.into(), |kind| type_bits(kind) >> 12);

@@ -2,25 +2,27 @@
 
 use ebb_client::{FileHandle, Lock, LockMode, Owner, SetAttr, Time, TimeChange};
 
-/// This bit is set in the number of a request that the kernel sends again.
+/// The bit that the kernel sets in a request's unique id when it resends the request to a new
+/// server process.
 pub(crate) const RESENT: u64 = 1 << 63;
 /// The kernel's largest offset; in a lock it means the end of the file.
 pub(super) const OFFSET_MAX: u64 = i64::MAX as u64;
-/// Set in the kernel's handle of a file that was opened with [`super::open::DIRECT_IO`]. The flags
-/// of a write don't show that, because `fcntl` can remove O_APPEND. The bit is in the handle so
-/// that the next server sees it, too.
+/// The bit that marks the FUSE file handle of a file that was opened with
+/// [`super::open::DIRECT_IO`]. The flags of a write don't show that, because `fcntl` can remove
+/// O_APPEND later. The mark is in the handle, so that the mount's next server process sees it, too.
 pub(super) const DIRECT_HANDLE: u64 = 1 << 63;
 
 /// A parsed request of the kernel.
 #[derive(Debug)]
 pub(crate) struct Request<'a> {
-    /// The request's number, which the reply repeats.
+    /// The request's unique id, which the reply must repeat.
     pub(crate) unique: u64,
-    /// The inode, or the directory of the name, by its number in the kernel.
+    /// The FUSE node id of the inode that the request is about. For a request with a name, the node
+    /// id of the directory.
     pub(crate) node: u64,
     /// The caller's user and group.
     pub(crate) owner: Owner,
-    /// The calling thread; 0 if it is in another namespace.
+    /// The id of the calling thread; 0 if the thread is in another PID namespace.
     pub(crate) thread: u32,
     pub(crate) operation: Operation<'a>,
 }
@@ -39,11 +41,12 @@ pub(crate) struct Io {
     pub(crate) file: FileHandle,
     pub(crate) offset: u64,
     pub(crate) size: u32,
-    /// A write of a mapping's pages.
+    /// Whether the write is the kernel's writeback of dirty pages of a memory mapping.
     pub(crate) is_writeback: bool,
-    /// A write that must remove the set-user-ID and set-group-ID bits.
+    /// Whether the write must clear the file's set-user-ID and set-group-ID bits.
     pub(crate) ends_privileges: bool,
-    /// The flags of the open file, with those of `pwritev2` for syncs.
+    /// The open(2) flags of the file, including O_SYNC or O_DSYNC if `pwritev2` has asked for a
+    /// sync.
     pub(crate) flags: i32,
     /// The file was opened with [`super::open::DIRECT_IO`].
     bypasses_cache: bool,
@@ -65,12 +68,14 @@ impl Io {
 pub(crate) enum Operation<'a> {
     Init(Init),
     Destroy,
-    /// A signal has come for the caller of this request.
+    /// The caller of the request with this unique id has received a signal.
     Interrupt(u64),
-    /// Nodes, each with the number of look-ups that the kernel has dropped. It gets no reply.
+    /// The kernel drops references to inodes: each FUSE node id with the number of look-ups to
+    /// subtract. This request gets no reply.
     Forget(Vec<(u64, u64)>),
     Lookup(&'a [u8]),
-    /// Names the open file if the kernel needs the attributes for a read or a seek.
+    /// A request for attributes. It has the open file's handle if the kernel needs the attributes
+    /// for a read or a seek.
     Getattr(Option<FileHandle>),
     Setattr {
         set: SetAttr,
@@ -107,7 +112,7 @@ pub(crate) enum Operation<'a> {
         flags: i32,
         ends_privileges: bool,
     },
-    /// Without a name: O_TMPFILE.
+    /// Creates and opens a file. `name` is `None` for O_TMPFILE.
     Create {
         flags: i32,
         mode: u32,
@@ -155,11 +160,12 @@ pub(crate) enum Operation<'a> {
         size: u32,
     },
     Removexattr(&'a [u8]),
-    /// The request gets this error. After ENOSYS the kernel does without such requests.
+    /// An unsupported or malformed request, which is answered with this errno. After ENOSYS the
+    /// kernel sends no more requests of that kind.
     Refused(i32),
 }
 
-/// The bytes that are not read yet.
+/// A cursor over the bytes of a kernel request, which parses one field after another.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
@@ -188,7 +194,7 @@ impl<'a> Fields<'a> {
         self.skip(1).and(name)
     }
 
-    /// `fuse_read_in` or `fuse_write_in`.
+    /// Parses the arguments of a read or a write (`fuse_read_in` or `fuse_write_in`).
     fn io(&mut self) -> Option<Io> {
         let (handle, offset, size, how) = (self.u64()?, self.u64()?, self.u32()?, self.u32()?);
         let flags = self.skip(8)?.u32()? as i32;
@@ -204,7 +210,7 @@ impl<'a> Fields<'a> {
         })
     }
 
-    /// `fuse_lk_in`, after the handle.
+    /// Parses the lock in a `fuse_lk_in`, whose file handle was already read.
     fn lock(&mut self) -> Option<Lock> {
         let (owner, start, end) = (self.u64()?, self.u64()?, self.u64()?);
         let mode = match self.u32()? as i32 {
@@ -217,7 +223,7 @@ impl<'a> Fields<'a> {
         Some(Lock { owner, start, end, mode, pid: self.u32()? })
     }
 
-    /// `fuse_setattr_in`.
+    /// Parses the arguments of SETATTR (`fuse_setattr_in`).
     fn setattr(&mut self) -> Option<Operation<'a>> {
         let valid = self.u32()?;
         let has = |bit: u32| valid >> bit & 1 == 1;
@@ -242,7 +248,8 @@ impl<'a> Fields<'a> {
         Some(Operation::Setattr { set, is_by_path: !has(6), ends_privileges: has(11) })
     }
 
-    /// The fields of a struct are read in the order in which they are written here.
+    /// Parses the arguments of the request with this opcode. Rust evaluates a struct's fields in
+    /// the order written, so that order must match the kernel's layout.
     fn operation(&mut self, opcode: u32, node: u64) -> Option<Operation<'a>> {
         use Operation::*;
         Some(match opcode {
@@ -302,7 +309,8 @@ impl<'a> Fields<'a> {
             },
             36 => Interrupt(self.u64()?),
             38 => Destroy,
-            // Programs ask this of every file (isatty). ENOTTY is the answer that ioctl(2) names.
+            // IOCTL: no ioctl is supported. Programs try one on every file (isatty), and ENOTTY is
+            // the error that ioctl(2) prescribes.
             39 => Refused(libc::ENOTTY),
             42 => {
                 let count = self.u32()?;
@@ -327,7 +335,8 @@ impl<'a> Fields<'a> {
 }
 
 impl<'a> Request<'a> {
-    /// `None`: the bytes are shorter than a header.
+    /// Parses a request that was read from /dev/fuse. `None`: the bytes are shorter than a request
+    /// header.
     pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
         let mut fields = Fields(bytes);
         let (opcode, unique, node) = (fields.skip(4)?.u32()?, fields.u64()?, fields.u64()?);
@@ -337,7 +346,8 @@ impl<'a> Request<'a> {
         Some(Self { unique, node, owner, thread, operation })
     }
 
-    /// Whether an earlier process has read this request.
+    /// Whether the kernel has resent this request, because the mount's previous server process had
+    /// read it and died.
     pub(crate) fn is_resent(&self) -> bool {
         self.unique & RESENT != 0
     }

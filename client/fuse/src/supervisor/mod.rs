@@ -35,21 +35,25 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-/// The environment variable with a process's role.
+/// The environment variable that tells a process of `ebb mount` whether it is the supervisor or the
+/// server.
 const ROLE: &str = "EBB_MOUNT_ROLE";
 /// The environment variable that lets the allocator use huge pages.
 const HUGE_PAGES: &str = "MIMALLOC_ALLOW_THP";
-/// The role of a supervisor that a server has started, after the first one died.
+/// The value of the role variable for a supervisor that the server process has started, because the
+/// first supervisor died.
 const RESTARTED_SUPERVISOR: &str = "supervisor-of-parent";
-/// The supervisor gives up when at least so many servers in a row have died before they served,
-/// over at least [`FAILING_MAX`].
+/// The supervisor gives up when at least this many server processes in a row have died before they
+/// began to serve, and these failures have lasted at least [`FAILING_MAX`].
 const FAILURES_MAX: u32 = 5;
 const FAILING_MAX: Duration = Duration::from_secs(10);
-/// Interval at which the supervisor checks for a dead server whose link is still open, in ms.
+/// Interval, in ms, at which the supervisor checks whether the server process has died. A dead
+/// server's socket may stay open, so its closing isn't enough.
 const POLL_INTERVAL_MS: u8 = 100;
-/// How long a new program may take until it asks for the mount.
+/// During an upgrade: how long the new program may take from its start until it asks the supervisor
+/// for the mount.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The names of the device and the journal in systemd's store.
+/// The names under which /dev/fuse and the journal are kept in systemd's file descriptor store.
 const STORED: [&str; 2] = ["fuse", "journal"];
 /// The number of the device /dev/fuse.
 const FUSE: u64 = makedev(10, 229);
@@ -57,15 +61,16 @@ const FUSE: u64 = makedev(10, 229);
 /// What a process of `ebb mount --foreground` does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// The process that the user has started. It checks its arguments, and calls
+    /// The process that the user has started. It checks its arguments, and then calls
     /// [`become_supervisor`].
     First,
-    /// The supervisor. It calls [`supervise`] before anything else, because each page of code that
-    /// it runs adds to its memory.
+    /// The supervisor, which restarts a dead server process. It must call [`supervise`] before
+    /// anything else, because each page of code that it runs adds to its memory use.
     Supervisor,
     /// The server of the mount ([`SupervisorLink`]).
     Server,
-    /// A server that is to replace a running one. It should first check that it can serve.
+    /// A server process of a new program version, which is to replace the running server. It should
+    /// first check that it can serve the mount.
     Upgrade,
 }
 
@@ -81,11 +86,12 @@ impl Role {
     }
 }
 
-/// A command for `program`, with this process's arguments.
+/// Builds the command that runs `program` in the given `role`, with the same arguments as this
+/// process.
 fn command(program: &str, role: &str) -> Command {
     let (mut command, mut args) = (Command::new(program), std::env::args_os());
     command.arg0(args.next().unwrap_or_default()).args(args).env(ROLE, role);
-    // With huge pages, a supervisor's heap would take 6 MiB.
+    // The supervisor runs without transparent huge pages, with which its heap would take 6 MiB.
     match role.starts_with("supervisor") {
         true => command.env(HUGE_PAGES, "0"),
         false => command.env_remove(HUGE_PAGES),
@@ -93,8 +99,9 @@ fn command(program: &str, role: &str) -> Command {
     command
 }
 
-/// Starts a program, with a link as its standard input. The program is an open file, so that it
-/// stays the same after a package upgrade has replaced its path.
+/// Starts `program` in the given `role`, with a socket to this process as its standard input. The
+/// program is passed as an open file, so that the same version runs even after a package upgrade
+/// has replaced its path.
 fn start(program: &File, role: &str) -> io::Result<(Child, Link)> {
     let (own, other) = Link::pair()?;
     let program = format!("/proc/self/fd/{}", program.as_raw_fd());
@@ -109,7 +116,7 @@ pub fn become_supervisor(passed: &[RawFd]) -> io::Error {
     command("/proc/self/exe", &role).exec()
 }
 
-/// Whether the device belongs to a mount.
+/// Whether the open /dev/fuse `device` is still connected to a mounted file system.
 pub fn is_connected(device: &OwnedFd) -> bool {
     let mut asked = [PollFd::new(device.as_fd(), PollFlags::empty())];
     poll(&mut asked, PollTimeout::ZERO) == Ok(0)
@@ -117,7 +124,8 @@ pub fn is_connected(device: &OwnedFd) -> bool {
 
 struct Server {
     pid: Pid,
-    /// `None` if the server is this supervisor's parent.
+    /// The server's process, for collecting its exit status. `None` if the server is this
+    /// supervisor's parent, not its child.
     child: Option<Child>,
     link: Link,
     is_serving: bool,
@@ -139,7 +147,7 @@ struct Supervisor {
     program: File,
     server: Server,
     origin: Origin,
-    /// The device, and then the journal.
+    /// The descriptors that the supervisor holds open: first /dev/fuse, then the journal.
     fds: Vec<OwnedFd>,
     /// The journal's format. This field, `memo` and `place` are from the last [`Message::Keep`].
     format: String,
@@ -147,9 +155,11 @@ struct Supervisor {
     place: Option<MountPlace>,
     /// The socket on which `ebb mount --upgrade` connects.
     upgrades: Option<Link>,
-    /// During an upgrade: its caller, and the program to go back to.
+    /// Set during an upgrade: the socket to the `ebb mount --upgrade` that asked for it, and the
+    /// old program, which runs again if the new one fails.
     upgrading: Option<(Link, File)>,
-    /// Dead servers with a thread in the kernel.
+    /// Server processes that have died but can't be reaped yet, because one of their threads still
+    /// waits in the kernel.
     dying: Vec<Child>,
     /// How many servers in a row have died before they served, and when the first one died.
     failures: Option<(u32, Instant)>,
@@ -192,7 +202,8 @@ pub fn supervise() -> io::Result<u8> {
     };
     let ended = supervisor.run(&mut signals);
     if ended.is_err() && (!supervisor.dying.is_empty() || matches!(origin, Origin::Caller { .. })) {
-        // Another process has the device open, too, so this exit alone would not end the mount.
+        // Aborts the FUSE connection. Another process also has /dev/fuse open, so the supervisor's
+        // exit alone would leave calls on the mount hanging.
         supervisor.place.iter().for_each(crate::mount::abort);
     }
     // systemd must drop its copy of the device, or calls on the mount would hang.
@@ -200,7 +211,8 @@ pub fn supervise() -> io::Result<u8> {
     ended
 }
 
-/// The descriptors from the caller, or from systemd's store (sd_listen_fds(3)).
+/// Takes over the descriptors of /dev/fuse and the journal: those in `passed`, or else those from
+/// systemd's file descriptor store (sd_listen_fds(3)). Also returns where they came from.
 fn descriptors(passed: &[RawFd]) -> io::Result<(Origin, Vec<OwnedFd>)> {
     let wrong = |number, why: &str| io::Error::other(format!("--fd {number}: {why}"));
     if let [device, journal @ ..] = passed {
@@ -282,12 +294,13 @@ impl Supervisor {
         Message::Taken { origin: self.origin, memo: self.memo.clone(), place: self.place.clone() }
     }
 
-    /// Takes a message of the server.
+    /// Handles a message from the server process.
     fn take(&mut self, message: Message, descriptors: Vec<OwnedFd>) {
         match message {
             Message::Take { .. } => {
                 let fds: Vec<BorrowedFd<'_>> = self.fds.iter().map(AsFd::as_fd).collect();
-                // If the server has died, its link says so next.
+                // A failed send is ignored. If the server has died, the next receive on its socket
+                // shows that.
                 let _ = self.server.link.send(&self.taken(), &fds);
                 if self.is_stopping {
                     let _ = kill(self.server.pid, Signal::SIGTERM);
@@ -319,7 +332,8 @@ impl Supervisor {
         }
     }
 
-    /// Replaces the dead server. If no new server is needed, returns the exit code instead.
+    /// Starts a new server process after the last one has ended. If the mount is over, so that no
+    /// new server is needed, returns the supervisor's exit code instead.
     fn replace_server(&mut self, has_closed: bool) -> io::Result<Option<u8>> {
         let status = match self.server.child.take() {
             Some(mut child) if has_closed => Some(child.wait()?),
@@ -330,7 +344,8 @@ impl Supervisor {
         };
         let code = status.and_then(|status| status.code()).map(|code| code as u8);
         let how = status.map_or("ended".to_owned(), |status| status.to_string());
-        // A first server that exits with a code has printed its own error.
+        // If the very first server exits with a code, it could not start, and has printed why. It
+        // is not restarted.
         let has_refused = !self.has_served && code.is_some();
         if self.server.is_ending || has_refused || !self.fds.first().is_some_and(is_connected) {
             return Ok(Some(code.unwrap_or((!self.server.is_ending).into())));
@@ -372,8 +387,8 @@ impl Supervisor {
         }
     }
 
-    /// Starts the caller's program, and kills the server when the new one is ready. Returns the old
-    /// program.
+    /// Starts the program that `ebb mount --upgrade` has sent as the new server, and kills the old
+    /// server once the new one is ready. Returns the old program, in case the new one fails.
     fn upgrade(&mut self, caller: &Link) -> io::Result<File> {
         if ![0, geteuid().as_raw()].contains(&caller.peer()?) {
             return Err(io::Error::other(
@@ -405,7 +420,8 @@ impl Supervisor {
             self.dying.extend(new.child.take());
             return Err(io::Error::other(why));
         }
-        // An upgrade kills the old server like a crash, so that there is only one way to hand over.
+        // The old server is killed with SIGKILL, so that an upgrade uses the same recovery path as
+        // a crash.
         let old = std::mem::replace(&mut self.server, new);
         let _ = kill(old.pid, Signal::SIGKILL);
         while !has_died(old.pid) {
@@ -417,12 +433,15 @@ impl Supervisor {
     }
 }
 
-/// Makes this program the server of the mount at `path`. Returns when it serves.
+/// Replaces the server process of the mount at `path` by one that runs this program. Returns when
+/// the new server is serving.
 ///
 /// # Errors
-/// There is no such mount, or this program can't serve it. Then the old one goes on.
+/// There is no Ebbtide mount at `path`, or this program can't serve that mount. The old server then
+/// keeps running.
 pub fn upgrade(path: &Path) -> io::Result<()> {
-    // A path with links is resolved only if it must be: that waits for a mount that hangs.
+    // Symbolic links in the path are resolved only if the path isn't a mount point as it stands.
+    // Resolving accesses the mount, and would block if the mount hangs.
     let absolute = std::path::absolute(path)?.components().collect::<PathBuf>();
     let path = if crate::mounts().contains(&absolute) { absolute } else { path.canonicalize()? };
     if !crate::mounts().contains(&path) {

@@ -1,5 +1,6 @@
-//! The server's side of a supervised mount. It takes the device and the journal, serves the mount
-//! with them, and replaces a supervisor that has died.
+//! The server process's side of a supervised mount. The server gets /dev/fuse and the journal from
+//! the supervisor, and serves the mount with them. If the supervisor dies, the server starts a new
+//! supervisor.
 
 use super::{RESTARTED_SUPERVISOR, start};
 use crate::kernel_cache::CACHED_MAX;
@@ -22,43 +23,48 @@ use std::time::{Duration, Instant};
 /// How long a server waits before it replaces a dead supervisor. The signal that killed the
 /// supervisor may be on its way to the server, too.
 const SUPERVISOR_PAUSE: Duration = Duration::from_millis(300);
-/// How long a server waits for the end of another one that has the same journal.
+/// How long a new server process waits for another process to release its lock on the journal.
 const JOURNAL_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
-/// An environment variable with which the caller of `ebb mount --fd` says that it has killed an
-/// earlier server in another PID namespace. The new server can't see that process itself.
+/// An environment variable with which the caller of `ebb mount --fd` states that it has killed the
+/// previous server process, which ran in another PID namespace. The new server can't check that
+/// itself.
 pub const UNSEEN_IS_DEAD: &str = "EBB_MOUNT_UNSEEN_IS_DEAD";
-/// How long such a server may take to finish a write to the journal.
+/// How long a killed server process in another PID namespace may still take to finish a write to
+/// the journal. The new server waits this long.
 const UNSEEN_GRACE: Duration = Duration::from_secs(1);
 
-/// A server's link to its supervisor.
+/// The server process's socket to the mount's supervisor.
 #[derive(Debug)]
 pub struct SupervisorLink(Mutex<Arc<Link>>);
 
-/// What a supervisor hands to a server.
+/// What the supervisor gives to a new server process: the descriptors of /dev/fuse and the journal,
+/// if they exist, and where the file system is mounted.
 #[derive(Debug)]
 pub struct Handover {
     origin: Origin,
     device: Option<OwnedFd>,
     journal: Option<OwnedFd>,
     place: Option<MountPlace>,
-    /// The text that an earlier server has left.
+    /// The text that an earlier server process has passed as `memo` to [`SupervisorLink::serve`],
+    /// for later servers.
     pub memo: Option<String>,
 }
 
 impl Handover {
-    /// Whether the file system is mounted already. Then this process must not use the mount point:
-    /// it would wait for itself.
+    /// Whether the file system is mounted already. If so, this process must not access the mount
+    /// point: that call would wait for this very process to answer it.
     pub fn is_mounted(&self) -> bool {
         self.device.is_some()
     }
 }
 
 impl SupervisorLink {
-    /// The link that this process was started with. From now on a file size limit doesn't end the
-    /// process: it only makes the journal fail.
+    /// Takes the socket to the supervisor from this process's standard input. Also catches SIGXFSZ,
+    /// so that a file size limit makes only the journal fail, instead of killing the process.
     pub fn new() -> io::Result<Arc<Self>> {
         let _ = nix::sys::prctl::set_name(c"ebb");
-        // The supervisor's allocator has turned huge pages off, also for its children.
+        // Turns transparent huge pages on again. The supervisor's allocator has turned them off,
+        // and child processes inherit that setting.
         let _ = nix::sys::prctl::set_thp_disable(false);
         signal_hook::flag::register(libc::SIGXFSZ, Arc::default())?;
         Ok(Arc::new(Self(Mutex::new(Arc::new(Link::standard_input()?)))))
@@ -83,25 +89,27 @@ impl SupervisorLink {
         })
     }
 
-    /// For [`super::Role::Upgrade`]: the text that the running server has left. This must be the
-    /// first call.
+    /// Returns the `memo` text that the running server has left with the supervisor. Only for a
+    /// process in [`super::Role::Upgrade`], and only as its first call.
     pub fn memo(&self) -> io::Result<Option<String>> {
         Ok(self.handover()?.memo)
     }
 
-    /// For [`super::Role::Upgrade`]: tells the supervisor that this program can't serve the mount.
+    /// Tells the supervisor why this program can't serve the mount, which cancels the upgrade. Only
+    /// for a process in [`super::Role::Upgrade`].
     pub fn refuse(&self, why: String) {
         let _ = self.link().send(&Message::Failed(why), &[]);
     }
 
-    /// Asks for the mount. When it returns, the earlier server is dead.
+    /// Asks the supervisor for the mount's descriptors. When this returns, the previous server
+    /// process is dead.
     pub fn take(&self) -> io::Result<Handover> {
         self.link().send(&Message::Take { format: JOURNAL_FORMAT.to_owned() }, &[])?;
         self.handover()
     }
 
-    /// Gives the descriptors to the supervisor. Starts a thread that replaces a dead supervisor,
-    /// and gives them to the new one.
+    /// Passes /dev/fuse and the journal to the supervisor. Also starts a thread that, if the
+    /// supervisor dies, starts a new supervisor and passes it the same descriptors.
     fn hand_over(
         self: &Arc<Self>,
         origin: Origin,
@@ -109,7 +117,8 @@ impl SupervisorLink {
         device: OwnedFd,
         journal: Arc<Journal>,
     ) -> io::Result<()> {
-        // If the supervisor has died, the next receive on its link shows that.
+        // A failed send is ignored. If the supervisor has died, the thread below notices that at
+        // its next receive.
         let _ = self.link().send(&keep, &[device.as_fd(), journal.as_fd()]);
         let own = Arc::clone(self);
         let replace = move || -> io::Result<()> {
@@ -117,7 +126,9 @@ impl SupervisorLink {
             loop {
                 while own.link().receive::<Message>().is_some() {}
                 if origin != Origin::Server {
-                    // The supervisor's caller has the descriptors, and restarts both processes.
+                    // The supervisor has died, and systemd or the program that started it holds the
+                    // descriptors. That program restarts supervisor and server, so this server
+                    // kills itself and leaves the journal intact.
                     journal.freeze();
                     let _ = signal_hook::low_level::raise(libc::SIGKILL);
                 }
@@ -126,7 +137,8 @@ impl SupervisorLink {
                 tracing::error!("the mount's supervisor has died: a new one starts");
                 let (supervisor, link) =
                     start(&File::open("/proc/self/exe")?, RESTARTED_SUPERVISOR)?;
-                // If the new supervisor is dead already, the next receive shows that.
+                // Failed sends are ignored. If the new supervisor is dead already, the next receive
+                // shows that.
                 let _ = link.send(&keep, &[device.as_fd(), journal.as_fd()]);
                 let _ = link.send(&Message::Serving, &[]);
                 *own.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(link);
@@ -141,8 +153,9 @@ impl SupervisorLink {
         std::thread::Builder::new().name("ebb-watch".to_owned()).spawn(watch).map(drop)
     }
 
-    /// Serves a mount as [`crate::mount`] does, and then closes the session. Mounts first, unless
-    /// that was done. `connect` calls [`FileSystem::take_over`]. Later servers get `memo`.
+    /// Serves a supervised mount as [`crate::mount`] does, and closes the cluster session at the
+    /// end. Mounts the file system first, unless it is mounted already. `connect` must call
+    /// [`FileSystem::take_over`]. The supervisor passes `memo` on to later server processes.
     pub async fn serve(
         self: &Arc<Self>,
         handover: Handover,
@@ -158,7 +171,8 @@ impl SupervisorLink {
         let is_locked = lock(&file).map_err(failed)?;
         let mut inherited = Journal::open(file).map_err(failed)?;
         let journal = Arc::clone(inherited.journal());
-        // Values that are dropped at an error would erase what the next server needs.
+        // After an error the journal is frozen first. Otherwise dropping the inherited records
+        // would erase what the next server process needs.
         let frozen = |error| {
             journal.freeze();
             failed(error)
@@ -187,7 +201,8 @@ impl SupervisorLink {
         };
         tokio::pin!(shutdown);
         let ((mut session, place), fs, repeated) = match device {
-            // The mount appears only if the cluster has answered.
+            // On the first start, the file system is mounted only after the cluster has answered,
+            // so that a failed connect leaves no mount behind.
             None => {
                 let fs = tokio::select! { fs = connect(takeover) => fs?, () = &mut shutdown => return Ok(()) };
                 (begin(attach(&config, &prepare(&path)?)?).map_err(failed)?, fs, Vec::new())
@@ -221,8 +236,9 @@ impl SupervisorLink {
                 () = shutdown => {
                     fs.stop_queueing();
                     sync(&fs).await;
-                    // The caller may start another server. If the caller doesn't keep the journal,
-                    // that server gets a new session, so this session is closed.
+                    // The program that passed the descriptors may start another server. If that
+                    // program keeps the journal, the next server continues this session. Otherwise
+                    // the next server opens a new session, so this session is closed.
                     journal.freeze();
                     if origin == (Origin::Caller { has_journal: true }) {
                         return ending(Ok(()));
@@ -242,7 +258,9 @@ fn whole_file() -> libc::flock {
     libc::flock { l_type: libc::F_WRLCK as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 }
 }
 
-/// Waits until no other process writes the journal. `false`: a dead process still has the lock.
+/// Locks the journal, waiting until no other process can write to it. Returns `false` if the lock
+/// is still held by a process that is known to be dead, so that the journal is safe to use without
+/// the lock.
 fn lock(journal: &OwnedFd) -> io::Result<bool> {
     let began = Instant::now();
     while fcntl(journal, FcntlArg::F_SETLK(&whole_file())).is_err() {
