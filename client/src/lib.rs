@@ -58,14 +58,14 @@ pub use ebb_metaplane_protocol::query::{DirEntry, KnownPart, StatFs};
 pub use ebb_metaplane_protocol::xattr::{XattrMode, Xattrs};
 pub use ebb_rpc::Credential;
 pub use journal::call::SystemCall;
-pub use journal::file::{Inherited, JOURNAL_FORMAT, Journal, Note};
+pub use journal::file::{InheritedJournal, JOURNAL_FORMAT, Journal, Note};
 pub use journal::sequence::first_number;
-pub use known::leased::{Forget, Why};
+pub use known::leased::{Forget, InvalidationCause};
 pub use lease::Counts as LeaseCounts;
 pub use open::append::Appended;
 pub use open::file::{FileHandle, OpenFlags, OpenedFile, Owner};
 pub use open::refresh::DropBytes;
-pub use open::writer::{Unsent, WriteShare};
+pub use open::writer::{UnsentSegments, WriteShare};
 pub use paths::copy::Copied;
 pub use paths::path::{self, WalkEntry};
 

@@ -198,7 +198,7 @@ async fn a_lock_that_ends_with_a_close_refuses_no_later_try() {
         // The kernel does the same: a close sends this, and returns.
         a.flush(fa).await.expect("a flush");
         a.unlock_all(fa, 1).await.expect("an unlock of another owner");
-        a.closing(fa).await.expect("an answer");
+        a.announce_possible_last_close(fa).await.expect("an answer");
         let (got, closed) = tokio::join!(tries(&b, fb, whole(LockMode::Exclusive)), async {
             tokio::time::sleep(Duration::from_millis(round % 5)).await;
             a.release(fa).await
@@ -210,7 +210,7 @@ async fn a_lock_that_ends_with_a_close_refuses_no_later_try() {
     // Another descriptor of the same open file keeps the lock.
     let fa = open(&a, "f").await;
     assert!(tries(&a, fa, whole(LockMode::Exclusive)).await);
-    a.closing(fa).await.expect("an answer");
+    a.announce_possible_last_close(fa).await.expect("an answer");
     assert!(!tries(&b, fb, whole(LockMode::Shared)).await);
     cluster.stop().await;
 }

@@ -484,7 +484,7 @@ async fn run(cluster: &TestCluster, seed: u64, steps: usize, config: Config) {
     for ending in std::mem::take(&mut run.ending) {
         ending.await.expect("no panic").expect("a release");
     }
-    let is_empty = || async { (run.fs.held_bytes().0 == 0).then_some(()) };
+    let is_empty = || async { (run.fs.buffered_bytes().0 == 0).then_some(()) };
     crate::common::until(&format!("nothing is left in the write buffer of {dir}"), is_empty).await;
     run.compare(&other, "after close").await;
     let call = AdminCall::Flush { inode: InodeId::ROOT, wait: true };

@@ -2,7 +2,7 @@
 //! files.
 
 use crate::config::Config;
-use crate::file::{MODE, PIECE, Reader, Writer};
+use crate::file::{NEW_FILE_MODE, Reader, WRITE_PIECE_BYTES_MAX, Writer};
 use crate::meta::{Meta, Version};
 use crate::{Error, ErrorKind, Result};
 use bytes::Bytes;
@@ -21,24 +21,24 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 /// Number of directory entries that one listing request asks for.
-const PAGE: u32 = 1_000;
+const DIR_ENTRIES_PER_REQUEST: u32 = 1_000;
 /// Maximum number of byte ranges that one call of [`Client::get_ranges`] reads at the same time.
-const CONCURRENCY: usize = 16;
+const CONCURRENT_RANGE_READS_MAX: usize = 16;
 /// Maximum number of attempts of a put, if the client's session expires during each attempt.
-const ATTEMPTS: usize = 3;
+const PUT_ATTEMPTS_MAX: usize = 3;
 /// Maximum size of a put whose bytes are sent to the metadata servers together with the file's
 /// name. Larger files go to the data nodes, whose number can grow with the load.
-const SMALL_BYTES_MAX: usize = 32 << 10;
+const INLINE_PUT_BYTES_MAX: usize = 32 << 10;
 /// The first pause between the polls of [`Client::wait_for`]. It doubles up to the maximum below.
 /// Polling is cheap, because this client's cache answers most look-ups.
-const WAIT_MIN: Duration = Duration::from_micros(200);
-const WAIT_MAX: Duration = Duration::from_millis(10);
+const WAIT_FOR_PAUSE_MIN: Duration = Duration::from_micros(200);
+const WAIT_FOR_PAUSE_MAX: Duration = Duration::from_millis(10);
 
 /// A connection to a cluster. Clones are cheap and share it.
 #[derive(Clone)]
-pub struct Client(pub(crate) Arc<Inner>);
+pub struct Client(pub(crate) Arc<ClientState>);
 
-pub(crate) struct Inner {
+pub(crate) struct ClientState {
     fs: FileSystem,
     pub(crate) owner: Owner,
     pub(crate) runtime: Handle,
@@ -46,7 +46,7 @@ pub(crate) struct Inner {
     is_closed: AtomicBool,
     /// Each running [`Client::get_and_delete`] holds this lock for reading. A close takes it for
     /// writing, and so waits until those calls have finished.
-    pub(crate) taking: Arc<tokio::sync::RwLock<()>>,
+    pub(crate) get_and_delete_lock: Arc<tokio::sync::RwLock<()>>,
 }
 
 impl std::fmt::Debug for Client {
@@ -81,7 +81,7 @@ impl Put {
 
     /// Converts the error of a put at `path`. If `if_version` was set and the file has another
     /// version, the result is [`ErrorKind::Changed`].
-    pub(crate) fn refused(&self, path: &str, e: ClientError) -> Error {
+    pub(crate) fn put_error(&self, path: &str, e: ClientError) -> Error {
         match (&e, self.if_version) {
             (ClientError::Fs(FsError::Exists), Some(version)) => Error::new(
                 ErrorKind::Changed,
@@ -93,7 +93,7 @@ impl Put {
 }
 
 /// A path without slashes at its ends.
-fn trimmed(path: &str) -> &str {
+fn trim_slashes(path: &str) -> &str {
     path.trim_matches('/')
 }
 
@@ -116,20 +116,20 @@ impl Client {
         let Config { servers, credential, label, .. } = config;
         let named = servers.join(",");
         let cluster = Cluster::connect(servers, credential, &label, limits).await.map_err(|e| {
-            if e.is_shut_out() {
+            if e.is_client_refused() {
                 return Error::on(&named)(e);
             }
             let hint = "is the cluster running? (`ebb status`)";
             Error::new(ErrorKind::NoCluster, format!("{named}: {e}; {hint}"))
         })?;
         let (uid, gid) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
-        Ok(Self(Arc::new(Inner {
+        Ok(Self(Arc::new(ClientState {
             fs: FileSystem::new(&cluster),
             owner: Owner { uid, gid },
             runtime: Handle::current(),
             pid: std::process::id(),
             is_closed: AtomicBool::new(false),
-            taking: Arc::default(),
+            get_and_delete_lock: Arc::default(),
         })))
     }
 
@@ -169,19 +169,23 @@ impl Client {
         let (mut attempt, size) = (1, parts.iter().map(|part| part.len()).sum::<usize>());
         loop {
             let put = async {
-                if size <= SMALL_BYTES_MAX {
-                    let (dir, name) = self.place(path).await?;
-                    let new = NewFile { mode: MODE, owner: self.0.owner, replace: how.replace() };
+                if size <= INLINE_PUT_BYTES_MAX {
+                    let (dir, name) = self.ensure_parent_dir(path).await?;
+                    let new = NewFile {
+                        mode: NEW_FILE_MODE,
+                        owner: self.0.owner,
+                        replace: how.replace(),
+                    };
                     let put =
                         self.fs()?.put_small(&dir, &name, parts.concat(), new, how.sync).await;
-                    let attr = put.map_err(|e| how.refused(path, e))?;
+                    let attr = put.map_err(|e| how.put_error(path, e))?;
                     progress(attr.size);
-                    return Ok(Meta::new(trimmed(path).to_owned(), &attr));
+                    return Ok(Meta::new(trim_slashes(path).to_owned(), &attr));
                 }
                 let mut writer = self.writer_with(path, how).await?;
                 let mut taken = 0;
                 for part in parts {
-                    for piece in part.chunks(PIECE) {
+                    for piece in part.chunks(WRITE_PIECE_BYTES_MAX) {
                         writer.write(piece).await?;
                         taken += piece.len() as u64;
                         progress(taken);
@@ -193,7 +197,7 @@ impl Client {
                 // ESTALE: the session expired before the new file got its name, so the file is
                 // gone. The put starts again.
                 Err(e) if e.errno() == ESTALE && how.if_version.is_none() => {
-                    if attempt == ATTEMPTS {
+                    if attempt == PUT_ATTEMPTS_MAX {
                         return Err(e);
                     }
                     attempt += 1;
@@ -217,13 +221,13 @@ impl Client {
     pub async fn get_ranges(&self, path: &str, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
         let reader = &self.reader(path).await?;
         let parts = stream::iter(ranges.to_vec()).map(|range| reader.read_at(range));
-        parts.buffered(CONCURRENCY).try_collect().await
+        parts.buffered(CONCURRENT_RANGE_READS_MAX).try_collect().await
     }
 
     /// The metadata of a file or directory. Follows symbolic links.
     pub async fn stat(&self, path: &str) -> Result<Meta> {
         let attr = self.fs()?.resolve_following(path.as_bytes()).await.map_err(Error::on(path))?;
-        Ok(Meta::new(trimmed(path).to_owned(), &attr))
+        Ok(Meta::new(trim_slashes(path).to_owned(), &attr))
     }
 
     /// Waits until a file or directory exists. Fails with [`ErrorKind::NotFound`] after `timeout`.
@@ -232,14 +236,14 @@ impl Client {
     /// reply, the call may take longer: see [`Config::timeout`]. A file that is written through a
     /// mount exists before it is complete.
     pub async fn wait_for(&self, path: &str, timeout: Duration) -> Result<Meta> {
-        let (begun, mut pause) = (Instant::now(), WAIT_MIN);
+        let (begun, mut pause) = (Instant::now(), WAIT_FOR_PAUSE_MIN);
         loop {
             match self.stat(path).await {
                 Err(e) if e.kind() == ErrorKind::NotFound && begun.elapsed() < timeout => {}
                 result => return result,
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(WAIT_MAX);
+            pause = (pause * 2).min(WAIT_FOR_PAUSE_MAX);
         }
     }
 
@@ -248,7 +252,7 @@ impl Client {
     /// Read the stream with `TryStreamExt` of the crate `futures`. If the directory is missing, it
     /// yields [`ErrorKind::NotFound`]. Changes during the listing may or may not show.
     pub fn list(&self, dir: &str) -> impl Stream<Item = Result<Meta>> + Send + 'static + use<> {
-        let (client, dir) = (self.clone(), trimmed(dir).to_owned());
+        let (client, dir) = (self.clone(), trim_slashes(dir).to_owned());
         // The last element of the state is the name after which the next page begins. It is `None`
         // after the last page.
         let state = (client, dir, None::<InodeId>, Some(Vec::new()));
@@ -265,7 +269,12 @@ impl Client {
                     attr.inode
                 }
             };
-            let listed = fs.in_dirs(&[inode], fs.readdir(inode, &after, PAGE).await).await;
+            let listed = fs
+                .enoent_if_dir_removed(
+                    &[inode],
+                    fs.readdir(inode, &after, DIR_ENTRIES_PER_REQUEST).await,
+                )
+                .await;
             let (page, end) = listed.map_err(&on)?;
             let next = page.last().filter(|_| !end).map(|entry| entry.name.clone());
             let metas: Vec<Result<Meta>> = page.iter().map(|e| Ok(entry(&dir, e))).collect();
@@ -306,11 +315,11 @@ impl Client {
 
     /// Creates a directory, with all that are missing above it. Does nothing if it exists.
     pub async fn create_dir(&self, path: &str) -> Result<()> {
-        self.directory(path).await.map(drop)
+        self.ensure_dir(path).await.map(drop)
     }
 
     /// The directory at a path, which is created if it doesn't exist.
-    async fn directory(&self, path: &str) -> Result<Attr> {
+    async fn ensure_dir(&self, path: &str) -> Result<Attr> {
         let (fs, on) = (self.fs()?, Error::on(path));
         let mut at = fs.getattr(InodeId::ROOT).await.map_err(&on)?;
         let mut done = Vec::new();
@@ -334,18 +343,18 @@ impl Client {
 
     /// Returns the parent directory of `path`, and the path's last component. Creates the missing
     /// directories.
-    pub(crate) async fn place(&self, path: &str) -> Result<(Attr, Vec<u8>)> {
+    pub(crate) async fn ensure_parent_dir(&self, path: &str) -> Result<(Attr, Vec<u8>)> {
         let (fs, on) = (self.fs()?, Error::on(path));
         match fs.resolve_parent(path.as_bytes()).await {
             Err(e) if is_missing(&e) => {
                 let mut parts = ebb_client::path::components(path.as_bytes()).map_err(&on)?;
                 let name = parts.pop().unwrap_or_default();
                 let dir = String::from_utf8_lossy(&parts.join(&b'/')).into_owned();
-                match self.directory(&dir).await {
+                match self.ensure_dir(&dir).await {
                     Ok(dir) => Ok((dir, name)),
                     // EPERM comes from a mkdir directly in `.ebb/jobs`. So the missing directory
                     // was that of a job, which has ended.
-                    Err(refused) if refused.errno() == EPERM => {
+                    Err(put_error) if put_error.errno() == EPERM => {
                         Err(Error::new(ErrorKind::NotFound, format!("{path}: its job has ended")))
                     }
                     Err(e) => Err(e),
@@ -363,14 +372,14 @@ impl Client {
             Err(ClientError::Fs(FsError::IsDirectory)) => fs.rmdir(dir.inode, &name).await,
             result => result,
         };
-        fs.in_dirs(&[dir.inode], removed).await.map_err(on)
+        fs.enoent_if_dir_removed(&[dir.inode], removed).await.map_err(on)
     }
 
     /// Removes an empty directory. Unlike [`Self::delete`], it never removes a file.
     pub async fn delete_dir(&self, path: &str) -> Result<()> {
         let (fs, on) = (self.fs()?, Error::on(path));
         let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&on)?;
-        fs.in_dirs(&[dir.inode], fs.rmdir(dir.inode, &name).await).await.map_err(on)
+        fs.enoent_if_dir_removed(&[dir.inode], fs.rmdir(dir.inode, &name).await).await.map_err(on)
     }
 
     /// Removes a file, or a directory with everything below it. Does nothing if it doesn't exist.
@@ -404,7 +413,7 @@ impl Client {
         let (dir, name) = fs.resolve_parent(from.as_bytes()).await.map_err(&on)?;
         // Checks the source first, so that no directories are created for a rename that fails.
         fs.lookup(dir.inode, &name).await.map_err(&on)?;
-        let (new_dir, new_name) = self.place(to).await?;
+        let (new_dir, new_name) = self.ensure_parent_dir(to).await?;
         let flags = if if_absent { RENAME_NOREPLACE } else { 0 };
         let renamed = fs.rename(dir.inode, &name, new_dir.inode, &new_name, flags).await;
         renamed.map_err(Error::on(&format!("{from} to {to}")))
@@ -439,7 +448,7 @@ impl Client {
     /// to 40 s that the client is gone.
     pub async fn close(&self) -> Result<()> {
         let fs = self.fs()?;
-        let _none_is_taken = self.0.taking.write().await;
+        let _none_is_taken = self.0.get_and_delete_lock.write().await;
         self.0.is_closed.store(true, Ordering::Release);
         fs.close().await.map_err(Error::on("close"))
     }
@@ -448,7 +457,7 @@ impl Client {
     /// without [`Put::sync`] since the last [`Self::sync`] may be lost.
     pub async fn disconnect(&self) -> Result<()> {
         let fs = self.fs()?;
-        let _none_is_taken = self.0.taking.write().await;
+        let _none_is_taken = self.0.get_and_delete_lock.write().await;
         self.0.is_closed.store(true, Ordering::Release);
         fs.cluster().close().await.map_err(Error::on("close"))
     }

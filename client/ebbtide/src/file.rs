@@ -14,9 +14,9 @@ use tokio_util::sync::ReusableBoxFuture;
 
 /// Maximum number of bytes that are passed to the write buffer in one step, such as one
 /// `poll_write`.
-pub(crate) const PIECE: usize = 4 << 20;
+pub(crate) const WRITE_PIECE_BYTES_MAX: usize = 4 << 20;
 /// Permission bits of new files.
-pub(crate) const MODE: u32 = 0o644;
+pub(crate) const NEW_FILE_MODE: u32 = 0o644;
 
 /// The future of a read, write or flush that one poll of `AsyncRead` or `AsyncWrite` has started,
 /// and that later polls continue.
@@ -25,22 +25,22 @@ type PendingCall<T> = ReusableBoxFuture<'static, Result<T>>;
 /// An open file, with tokio's `AsyncRead` and `AsyncSeek`. If the file is replaced, this still
 /// reads the old one.
 pub struct Reader {
-    file: Opened,
+    file: HandleGuard,
     meta: Meta,
     at: u64,
     /// Bytes that were fetched from the file, but not yet returned to the caller of `poll_read`.
-    rest: Bytes,
-    reading: Option<PendingCall<Bytes>>,
+    unread_bytes: Bytes,
+    pending_read: Option<PendingCall<Bytes>>,
 }
 
 /// Owns the handle of an open file, and closes the file when dropped.
-struct Opened {
+struct HandleGuard {
     client: Client,
     handle: FileHandle,
     path: String,
 }
 
-impl Drop for Opened {
+impl Drop for HandleGuard {
     fn drop(&mut self) {
         let Ok(fs) = self.client.fs().cloned() else { return };
         let (handle, path) = (self.handle, std::mem::take(&mut self.path));
@@ -77,8 +77,9 @@ impl Reader {
         let (fs, on) = (client.fs()?, Error::on(path));
         let file = fs.open_path(path.as_bytes()).await.map_err(&on)?;
         let meta = Meta::new(path.trim_matches('/').to_owned(), &file.attr);
-        let file = Opened { client: client.clone(), handle: file.handle, path: meta.path.clone() };
-        Ok(Self { file, meta, at: 0, rest: Bytes::new(), reading: None })
+        let file =
+            HandleGuard { client: client.clone(), handle: file.handle, path: meta.path.clone() };
+        Ok(Self { file, meta, at: 0, unread_bytes: Bytes::new(), pending_read: None })
     }
 
     /// The file's metadata when it was opened.
@@ -119,10 +120,10 @@ impl AsyncRead for Reader {
         if buf.remaining() == 0 {
             return Poll::Ready(Ok(()));
         }
-        if this.rest.is_empty() {
+        if this.unread_bytes.is_empty() {
             let (at, length) = (this.at, (buf.remaining() as u64).clamp(64 << 10, 1 << 20));
             let (file, path) = (&this.file, &this.meta.path);
-            let reading = this.reading.get_or_insert_with(|| {
+            let pending_read = this.pending_read.get_or_insert_with(|| {
                 PendingCall::new(read(
                     file.client.clone(),
                     file.handle,
@@ -130,13 +131,13 @@ impl AsyncRead for Reader {
                     at..at + length,
                 ))
             });
-            let read = ready!(reading.poll(cx));
-            this.reading = None;
-            this.rest = read?;
+            let read = ready!(pending_read.poll(cx));
+            this.pending_read = None;
+            this.unread_bytes = read?;
         }
-        let n = this.rest.len().min(buf.remaining());
-        buf.put_slice(&this.rest[..n]);
-        this.rest.advance(n);
+        let n = this.unread_bytes.len().min(buf.remaining());
+        buf.put_slice(&this.unread_bytes[..n]);
+        this.unread_bytes.advance(n);
         this.at += n as u64;
         Poll::Ready(Ok(()))
     }
@@ -154,7 +155,7 @@ impl AsyncSeek for Reader {
             let why = format!("{}: a position before the beginning", this.meta.path);
             return Err(std::io::Error::new(std::io::ErrorKind::InvalidInput, why));
         };
-        (this.at, this.rest, this.reading) = (to, Bytes::new(), None);
+        (this.at, this.unread_bytes, this.pending_read) = (to, Bytes::new(), None);
         Ok(())
     }
 
@@ -168,14 +169,14 @@ impl AsyncSeek for Reader {
 /// Only [`Self::finish`] makes the file appear at its path; `flush` and `shutdown` don't. Dropping
 /// the writer discards the file.
 pub struct Writer {
-    file: Opened,
+    file: HandleGuard,
     dir: InodeId,
     name: Vec<u8>,
     how: Put,
     written: u64,
     /// A write that waits for space in the buffer.
-    writing: Option<PendingCall<()>>,
-    flushing: Option<PendingCall<()>>,
+    pending_write: Option<PendingCall<()>>,
+    pending_flush: Option<PendingCall<()>>,
 }
 
 impl std::fmt::Debug for Writer {
@@ -186,13 +187,13 @@ impl std::fmt::Debug for Writer {
 
 impl Writer {
     pub(crate) async fn begin(client: &Client, path: &str, how: Put) -> Result<Self> {
-        let (dir, name) = client.place(path).await?;
+        let (dir, name) = client.ensure_parent_dir(path).await?;
         let (fs, on) = (client.fs()?, Error::on(path));
         let file = fs.begin_file(&dir, &name).await.map_err(on)?;
         let path = path.trim_matches('/').to_owned();
-        let file = Opened { client: client.clone(), handle: file.handle, path };
-        let (writing, flushing) = (None, None);
-        Ok(Self { file, dir: dir.inode, name, how, written: 0, writing, flushing })
+        let file = HandleGuard { client: client.clone(), handle: file.handle, path };
+        let (pending_write, pending_flush) = (None, None);
+        Ok(Self { file, dir: dir.inode, name, how, written: 0, pending_write, pending_flush })
     }
 
     /// Writes all of `data` at the current position, and moves past it. Returns when this client
@@ -213,14 +214,14 @@ impl Writer {
     /// Waits until a data node has all bytes, then makes the file appear at its path. See [`Put`]
     /// for conditions and durability.
     pub async fn finish(mut self) -> Result<Meta> {
-        if let Some(writing) = self.writing.take() {
-            writing.await?;
+        if let Some(pending_write) = self.pending_write.take() {
+            pending_write.await?;
         }
         let fs = self.file.client.fs()?.clone();
         let (handle, owner) = (self.file.handle, self.file.client.0.owner);
-        let refused = |e| self.how.refused(&self.file.path, e);
-        let new = NewFile { mode: MODE, owner, replace: self.how.replace() };
-        let attr = fs.name_file(handle, self.dir, &self.name, new).await.map_err(refused)?;
+        let put_error = |e| self.how.put_error(&self.file.path, e);
+        let new = NewFile { mode: NEW_FILE_MODE, owner, replace: self.how.replace() };
+        let attr = fs.name_file(handle, self.dir, &self.name, new).await.map_err(put_error)?;
         Ok(Meta::new(self.file.path.clone(), &attr))
     }
 }
@@ -245,12 +246,12 @@ impl AsyncWrite for Writer {
         data: &[u8],
     ) -> Poll<std::io::Result<usize>> {
         let this = self.get_mut();
-        if let Some(writing) = &mut this.writing {
-            let done = ready!(writing.poll(cx));
-            this.writing = None;
+        if let Some(pending_write) = &mut this.pending_write {
+            let done = ready!(pending_write.poll(cx));
+            this.pending_write = None;
             done?;
         }
-        let data = &data[..data.len().min(PIECE)];
+        let data = &data[..data.len().min(WRITE_PIECE_BYTES_MAX)];
         let fs = this.file.client.fs()?;
         let tried = fs.try_write(this.file.handle, this.written, data);
         if tried.map_err(Error::on(&this.file.path))?.is_none() {
@@ -258,7 +259,7 @@ impl AsyncWrite for Writer {
             // the next poll or `finish` waits for.
             let (fs, handle, at) = (fs.clone(), this.file.handle, this.written);
             let (data, path) = (Bytes::copy_from_slice(data), this.file.path.clone());
-            this.writing = Some(PendingCall::new(async move {
+            this.pending_write = Some(PendingCall::new(async move {
                 fs.write(handle, at, &data).await.map_err(Error::on(&path))
             }));
         }
@@ -270,8 +271,8 @@ impl AsyncWrite for Writer {
         let this = self.get_mut();
         let (client, handle) = (this.file.client.clone(), this.file.handle);
         let path = this.file.path.clone();
-        let before = &mut this.writing;
-        let flushing = this.flushing.get_or_insert_with(|| {
+        let before = &mut this.pending_write;
+        let pending_flush = this.pending_flush.get_or_insert_with(|| {
             let before = before.take();
             PendingCall::new(async move {
                 if let Some(before) = before {
@@ -280,8 +281,8 @@ impl AsyncWrite for Writer {
                 client.fs()?.sync_data(handle).await.map_err(Error::on(&path))
             })
         });
-        let done = ready!(flushing.poll(cx));
-        this.flushing = None;
+        let done = ready!(pending_flush.poll(cx));
+        this.pending_flush = None;
         Poll::Ready(Ok(done?))
     }
 

@@ -76,7 +76,7 @@ impl Job {
     /// reaches S3 later. The bytes pass through this client. If it dies meanwhile, a partial copy
     /// may stay beside `to`, as `.ebb-copy-…`.
     pub async fn keep(&self, from: &str, to: &str) -> Result<u64> {
-        self.client.place(to).await?;
+        self.client.ensure_parent_dir(to).await?;
         let result = self.client.fs()?.copy(from.as_bytes(), to.as_bytes()).await;
         result.map(|copied| copied.bytes).map_err(Error::on(&format!("{from} to {to}")))
     }

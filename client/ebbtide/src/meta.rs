@@ -41,18 +41,18 @@ pub enum Kind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Version {
     inode: u64,
-    changed: i64,
+    ctime_ns: i64,
 }
 
 impl Version {
     pub(crate) fn to_replace(self) -> Replace {
-        Replace::Version(InodeId(self.inode), Time(self.changed))
+        Replace::Version(InodeId(self.inode), Time(self.ctime_ns))
     }
 }
 
 impl std::fmt::Display for Version {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:x}-{:x}", self.inode, self.changed)
+        write!(f, "{:x}-{:x}", self.inode, self.ctime_ns)
     }
 }
 
@@ -60,9 +60,9 @@ impl std::str::FromStr for Version {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let parts = text.split_once('-').and_then(|(inode, changed)| {
+        let parts = text.split_once('-').and_then(|(inode, ctime_ns)| {
             let inode = u64::from_str_radix(inode, 16).ok()?;
-            Some(Self { inode, changed: i64::from_str_radix(changed, 16).ok()? })
+            Some(Self { inode, ctime_ns: i64::from_str_radix(ctime_ns, 16).ok()? })
         });
         parts.ok_or_else(|| Error::new(ErrorKind::Invalid, format!("'{text}' is no version")))
     }
@@ -85,7 +85,7 @@ impl Meta {
             kind,
             size: if kind == Kind::File { attr.size } else { 0 },
             modified: modified.unwrap_or(SystemTime::UNIX_EPOCH),
-            version: Version { inode: attr.inode.0, changed: attr.ctime.0 },
+            version: Version { inode: attr.inode.0, ctime_ns: attr.ctime.0 },
             in_s3: !attr.dirty,
         }
     }
@@ -97,7 +97,8 @@ mod tests {
 
     #[test]
     fn a_version_is_read_as_it_was_printed() {
-        for version in [Version { inode: 1, changed: 2 }, Version { inode: u64::MAX, changed: 0 }] {
+        for version in [Version { inode: 1, ctime_ns: 2 }, Version { inode: u64::MAX, ctime_ns: 0 }]
+        {
             assert_eq!(version.to_string().parse::<Version>().expect("valid"), version);
         }
         for bad in ["", "1", "x-1", "1-2-3", "\"1-2\""] {

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 /// What the task of `get_and_delete` sends to its caller: the file's content, and a channel on
 /// which the caller confirms that it has received the content.
-type Taken = Result<(Bytes, oneshot::Sender<()>)>;
+type ContentAndConfirmation = Result<(Bytes, oneshot::Sender<()>)>;
 
 impl Client {
     /// Returns a file's content, and removes the file. If several callers do this at once, one gets
@@ -23,7 +23,7 @@ impl Client {
     /// `.taken-…`.
     pub async fn get_and_delete(&self, path: &str) -> Result<Bytes> {
         self.fs()?;
-        let running = Arc::clone(&self.0.taking).read_owned().await;
+        let running = Arc::clone(&self.0.get_and_delete_lock).read_owned().await;
         let (client, owned) = (self.clone(), path.to_owned());
         let (caller, taken) = oneshot::channel();
         self.0.runtime.spawn(async move {
@@ -36,7 +36,7 @@ impl Client {
         Ok(content)
     }
 
-    async fn take_for(&self, path: &str, caller: oneshot::Sender<Taken>) {
+    async fn take_for(&self, path: &str, caller: oneshot::Sender<ContentAndConfirmation>) {
         let content = match self.take(path, &caller).await {
             Ok(content) => content,
             Err(e) => return drop(caller.send(Err(e))),
@@ -54,12 +54,16 @@ impl Client {
         }
     }
 
-    async fn take(&self, path: &str, caller: &oneshot::Sender<Taken>) -> Result<Bytes> {
+    async fn take(
+        &self,
+        path: &str,
+        caller: &oneshot::Sender<ContentAndConfirmation>,
+    ) -> Result<Bytes> {
         let (fs, on) = (self.fs()?, Error::on(path));
         let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&on)?;
         let (dir, taken) = (dir.inode, format!(".taken-{:016x}", random()?).into_bytes());
         let renamed = fs.rename(dir, &name, dir, &taken, RENAME_NOREPLACE).await;
-        fs.in_dirs(&[dir], renamed).await.map_err(&on)?;
+        fs.enoent_if_dir_removed(&[dir], renamed).await.map_err(&on)?;
         let content = async { fs.read_inode(&fs.lookup(dir, &taken).await?).await };
         let error = match content.await {
             Ok(_) if caller.is_closed() => ClientError::Interrupted,

@@ -2,7 +2,7 @@
 //! caches from them ([`crate::versions`], [`crate::kernel_cache`]).
 
 use crate::connection::Reply;
-use crate::convert::{caches, open_flags};
+use crate::convert::{kernel_open_flags, open_flags};
 use crate::kernel::{Body, Entry, open};
 use crate::nodes::file_node;
 use crate::shim::Shared;
@@ -12,13 +12,13 @@ use std::time::Duration;
 impl Shared {
     /// Records that the kernel is about to get the inode `a` under `name` in the directory with the
     /// FUSE node id `parent`. Returns the node id for the reply.
-    pub(crate) fn node_of(&self, a: &Attr, parent: u64, name: &[u8]) -> u64 {
+    pub(crate) fn record_lookup(&self, a: &Attr, parent: u64, name: &[u8]) -> u64 {
         let node = match name {
             b"." => parent,
             b".." => self.nodes.of(a.inode).pop().unwrap_or(a.inode.number()),
             _ if a.kind == FileKind::Directory => self.nodes.look_up(a.inode, parent),
             _ => {
-                self.models.found(a, InodeId::of_number(parent), name);
+                self.models.record_shard_name(a, InodeId::of_number(parent), name);
                 file_node(a)
             }
         };
@@ -42,7 +42,7 @@ impl Shared {
     ) {
         match result {
             Ok(a) => {
-                let node = self.node_of(&a, parent, name);
+                let node = self.record_lookup(&a, parent, name);
                 let sending = self.kernel.begin_reply(&a);
                 let name_ttl = sending.name_ttl(InodeId::of_number(parent), name, a.inode);
                 reply.ok(&Body::default().entry(&Entry {
@@ -71,7 +71,7 @@ impl Shared {
 
     /// Replies to CREATE or TMPFILE with the new file, which was opened with `flags`. `name` is
     /// `None` for O_TMPFILE.
-    pub(crate) async fn created(
+    pub(crate) async fn reply_created(
         &self,
         what: &str,
         name: Option<(InodeId, &[u8])>,
@@ -83,7 +83,7 @@ impl Shared {
             Ok(file) => file,
             Err(e) => return reply.fail(what, &e),
         };
-        let caches = self.at_open(&attr, handle, flags).await;
+        let caches = self.prepare_kernel_cache_for_open(&attr, handle, flags).await;
         self.record(&attr);
         let is_taken = {
             let sending = self.kernel.begin_reply(&attr);
@@ -96,33 +96,38 @@ impl Shared {
             self.kernel.end_reply(sending, attr.inode);
             is_taken
         };
-        self.release_unless(is_taken, attr.inode, handle).await;
+        self.release_unless_taken(is_taken, attr.inode, handle).await;
     }
 
     /// Closes a newly opened file if the kernel did not accept the reply to the open (`!is_taken`),
     /// for example after a signal. The kernel would never release that file.
-    pub(crate) async fn release_unless(&self, is_taken: bool, inode: InodeId, file: FileHandle) {
+    pub(crate) async fn release_unless_taken(
+        &self,
+        is_taken: bool,
+        inode: InodeId,
+        file: FileHandle,
+    ) {
         if !is_taken {
-            self.models.closing(inode, file).await;
+            self.models.record_close(inode, file).await;
             // No program has written through this handle, so an error of the release doesn't
             // matter.
             let _ = self.fs.release(file).await;
         }
     }
 
-    /// Completes an open. With `ends_privileges`, also removes the set-user-ID and set-group-ID
+    /// Completes an open. With `clears_setid_bits`, also removes the set-user-ID and set-group-ID
     /// bits: the open has truncated the file for a user who may not keep them.
     pub(crate) async fn opened(
         &self,
         file: Result<OpenedFile>,
-        ends_privileges: bool,
+        clears_setid_bits: bool,
     ) -> Result<OpenedFile> {
         let mut file = file?;
-        if !ends_privileges || file.created {
+        if !clears_setid_bits || file.created {
             return Ok(file);
         }
         let mode = file.attr.mode;
-        match self.fs.end_privileges(file.attr).await {
+        match self.fs.clear_setid_bits(file.attr).await {
             Ok(attr) => file.attr = attr,
             Err(e) => {
                 // The caller gets this error, and no handle. An error of the release doesn't
@@ -140,18 +145,23 @@ impl Shared {
     /// Computes the FOPEN flags for the reply to an open: whether the kernel bypasses its page
     /// cache, and whether it may keep the file's cached pages. Also invalidates the kernel's
     /// attributes if they are outdated.
-    pub(crate) async fn at_open(&self, a: &Attr, file: FileHandle, flags: i32) -> u32 {
+    pub(crate) async fn prepare_kernel_cache_for_open(
+        &self,
+        a: &Attr,
+        file: FileHandle,
+        flags: i32,
+    ) -> u32 {
         let write = open_flags(flags).write;
         let at = self.versions.opened(a, Some(file), write);
         self.models.opened(a, file, write, at.keep_cache).await;
-        if at.attributes_old {
+        if at.are_attrs_outdated {
             self.kernel.forget(a.inode);
         }
-        caches(flags) | if at.keep_cache { open::KEEP_CACHE } else { 0 }
+        kernel_open_flags(flags) | if at.keep_cache { open::KEEP_CACHE } else { 0 }
     }
 }
 
 /// Returns the attributes, or ESTALE if the inode has no name left.
-pub(crate) fn unless_unlinked(a: Attr) -> Result<Attr> {
+pub(crate) fn stale_if_unlinked(a: Attr) -> Result<Attr> {
     if a.nlink == 0 { Err(ClientError::Stale) } else { Ok(a) }
 }

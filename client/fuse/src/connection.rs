@@ -5,8 +5,8 @@
 //! Few programs expect EINTR from a call on a file, and many get SIGCHLD or SIGURG all the time. So
 //! the mount polls the caller's pending signals in /proc, until the request has its reply.
 
-use crate::convert::{caches, errno};
-use crate::kernel::{Device, Operation, RESENT, Request};
+use crate::convert::{errno, kernel_open_flags};
+use crate::kernel::{Device, Operation, RESENT_BIT, Request};
 use ebb_client::{ClientError, SystemCall};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -20,40 +20,40 @@ const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const DIRECT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum age of a call before SIGINT, SIGTERM, SIGHUP or SIGQUIT makes it fail. Faster calls
 /// complete normally.
-const STOP_AFTER: Duration = Duration::from_millis(100);
+const STOP_SIGNAL_DELAY: Duration = Duration::from_millis(100);
 /// Minimum age of a call before SIGALRM, SIGUSR1 or SIGUSR2 makes it fail. Also the minimum age
 /// before any signal ends a close, so that a killed program's writes are usually committed when its
 /// parent learns of its exit.
-const OTHER_AFTER: Duration = Duration::from_secs(1);
+const OTHER_SIGNAL_DELAY: Duration = Duration::from_secs(1);
 /// Minimum age of an interrupted call before it fails, if the caller's signals can't be read
 /// because it is in another PID namespace, such as a pod. The signal may be harmless, so this delay
 /// covers a failover and the start of a data node.
-const UNKNOWN_AFTER: Duration = Duration::from_secs(20);
+const UNKNOWN_SIGNAL_DELAY: Duration = Duration::from_secs(20);
 /// How long an interrupted call waits to learn whether its change was made. Then it gets EIO.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The kind of wait that a kernel request is in. It decides which signals interrupt the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Wait {
+enum WaitKind {
     /// A blocking request for a file lock. After EINTR, the kernel restarts the call if the program
     /// wants that.
     Lock,
     Close,
     /// A read that fills the page cache. Only a fatal signal interrupts it, because a failure would
     /// give a program that maps the file a memory fault.
-    Pages,
+    PageCacheRead,
     /// A read or write with O_DIRECT. The kernel reports no signal, and not even SIGKILL ends its
     /// wait.
-    Direct,
+    DirectIo,
     Other,
 }
 
 #[derive(Clone, Debug)]
-struct Pending {
+struct PendingRequest {
     call: Arc<SystemCall>,
     thread: u32,
-    began: Instant,
-    wait: Wait,
+    began_at: Instant,
+    wait: WaitKind,
 }
 
 /// The open /dev/fuse of a mount, and the kernel's requests that have no reply yet, keyed by their
@@ -61,7 +61,7 @@ struct Pending {
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) device: Device,
-    pending: Mutex<HashMap<u64, Pending>>,
+    pending: Mutex<HashMap<u64, PendingRequest>>,
 }
 
 /// The obligation to answer one kernel request. If it is dropped without a reply, the request gets
@@ -79,7 +79,7 @@ impl Connection {
         Arc::new(Self { device, pending: Mutex::default() })
     }
 
-    fn pending(&self) -> MutexGuard<'_, HashMap<u64, Pending>> {
+    fn pending(&self) -> MutexGuard<'_, HashMap<u64, PendingRequest>> {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -87,33 +87,36 @@ impl Connection {
     /// with which to answer it.
     pub(crate) fn begin(self: &Arc<Self>, request: &Request<'_>) -> Reply {
         let (unique, thread) = (request.unique, request.thread);
-        let call = SystemCall::new(unique & !RESENT, request.is_resent());
+        let call = SystemCall::new(unique & !RESENT_BIT, request.is_resent());
         let wait = match request.operation {
-            Operation::Setlk { waits: true, .. } => Wait::Lock,
-            Operation::Flush(..) => Wait::Close,
+            Operation::Setlk { waits: true, .. } => WaitKind::Lock,
+            Operation::Flush(..) => WaitKind::Close,
             Operation::Read(io) | Operation::Write(io, _) if io.flags & libc::O_DIRECT != 0 => {
-                Wait::Direct
+                WaitKind::DirectIo
             }
-            Operation::Read(io) if caches(io.flags) == 0 => Wait::Pages,
-            _ => Wait::Other,
+            Operation::Read(io) if kernel_open_flags(io.flags) == 0 => WaitKind::PageCacheRead,
+            _ => WaitKind::Other,
         };
-        let pending = Pending { call: Arc::clone(&call), thread, began: Instant::now(), wait };
+        let pending =
+            PendingRequest { call: Arc::clone(&call), thread, began_at: Instant::now(), wait };
         self.pending().insert(unique, pending);
         Reply { connection: Arc::clone(self), unique, call, is_sent: false }
     }
 
     /// The unique id and the system call of each kernel request that has no reply yet.
-    pub(crate) fn unanswered(&self) -> Vec<(u64, Arc<SystemCall>)> {
+    pub(crate) fn unanswered_calls(&self) -> Vec<(u64, Arc<SystemCall>)> {
         self.pending().iter().map(|(unique, p)| (*unique, Arc::clone(&p.call))).collect()
     }
 
     /// Polls the threads that wait in O_DIRECT reads and writes for signals, and interrupts their
     /// requests, because the kernel doesn't. Runs as long as the connection exists.
-    pub(crate) async fn interrupt_direct(connection: Weak<Self>) {
+    pub(crate) async fn interrupt_direct_io(connection: Weak<Self>) {
         loop {
             tokio::time::sleep(DIRECT_POLL_INTERVAL).await;
             let Some(own) = connection.upgrade() else { return };
-            let waits = |p: &Pending| p.wait == Wait::Direct && p.began.elapsed() >= STOP_AFTER;
+            let waits = |p: &PendingRequest| {
+                p.wait == WaitKind::DirectIo && p.began_at.elapsed() >= STOP_SIGNAL_DELAY
+            };
             let waiting: Vec<_> = own
                 .pending()
                 .iter()
@@ -121,9 +124,9 @@ impl Connection {
                 .map(|(n, p)| (*n, p.thread))
                 .collect();
             for (unique, thread) in waiting {
-                let signals = signals_of(thread);
-                if signals.is_some() && ends_after(signals, Wait::Other).is_some() {
-                    own.pending().entry(unique).and_modify(|p| p.wait = Wait::Other);
+                let signals = pending_signals(thread);
+                if signals.is_some() && call_age_for_interrupt(signals, WaitKind::Other).is_some() {
+                    own.pending().entry(unique).and_modify(|p| p.wait = WaitKind::Other);
                     own.interrupt(unique).map(tokio::spawn);
                 }
             }
@@ -137,18 +140,18 @@ impl Connection {
         self: &Arc<Self>,
         unique: u64,
     ) -> Option<impl Future<Output = ()> + use<>> {
-        let Pending { call, thread, began, wait } = self.pending().get(&unique)?.clone();
+        let PendingRequest { call, thread, began_at, wait } = self.pending().get(&unique)?.clone();
         let (connection, call) = (Arc::clone(self), Arc::downgrade(&call));
         Some(async move {
             let is_pending = || connection.pending().contains_key(&unique);
-            let mut is_ended = wait == Wait::Lock;
+            let mut is_ended = wait == WaitKind::Lock;
             while !is_ended {
                 tokio::time::sleep(SIGNAL_POLL_INTERVAL).await;
                 if !is_pending() {
                     return;
                 }
-                is_ended =
-                    ends_after(signals_of(thread), wait).is_some_and(|age| began.elapsed() >= age);
+                is_ended = call_age_for_interrupt(pending_signals(thread), wait)
+                    .is_some_and(|age| began_at.elapsed() >= age);
             }
             let Some(had_no_effect) = call.upgrade().map(|call| call.interrupt()) else { return };
             if !had_no_effect {
@@ -157,7 +160,9 @@ impl Connection {
                 // end other calls, because the kernel would restart that request anyway.
                 while is_pending() && {
                     tokio::time::sleep(CANCEL_TIMEOUT).await;
-                    wait == Wait::Lock && ends_after(signals_of(thread), Wait::Other).is_none()
+                    wait == WaitKind::Lock
+                        && call_age_for_interrupt(pending_signals(thread), WaitKind::Other)
+                            .is_none()
                 } {}
             }
             let errno = if had_no_effect { libc::EINTR } else { libc::EIO };
@@ -170,7 +175,7 @@ impl Connection {
 
 /// A thread's pending signals that are not blocked, as a mask: bit 0 is signal 1. `None` if the
 /// thread is in another PID namespace.
-fn signals_of(thread: u32) -> Option<u64> {
+fn pending_signals(thread: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
     let mask = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name))?;
@@ -181,17 +186,17 @@ fn signals_of(thread: u32) -> Option<u64> {
 
 /// The minimum age at which a call is interrupted, given its thread's pending `signals`. `None`:
 /// these signals never interrupt it. The kernel shows any fatal signal as a pending SIGKILL.
-fn ends_after(signals: Option<u64>, wait: Wait) -> Option<Duration> {
+fn call_age_for_interrupt(signals: Option<u64>, wait: WaitKind) -> Option<Duration> {
     use libc::{SIGALRM, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
-    let Some(signals) = signals else { return Some(UNKNOWN_AFTER) };
+    let Some(signals) = signals else { return Some(UNKNOWN_SIGNAL_DELAY) };
     let has = |numbers: &[i32]| numbers.iter().any(|n| signals >> (n - 1) & 1 == 1);
     let stops = has(&[SIGKILL, SIGINT, SIGTERM, SIGHUP, SIGQUIT]);
     match wait {
-        Wait::Close => stops.then_some(OTHER_AFTER),
+        WaitKind::Close => stops.then_some(OTHER_SIGNAL_DELAY),
         _ if has(&[SIGKILL]) => Some(Duration::ZERO),
-        Wait::Pages => None,
-        _ if stops => Some(STOP_AFTER),
-        _ => has(&[SIGALRM, SIGUSR1, SIGUSR2]).then_some(OTHER_AFTER),
+        WaitKind::PageCacheRead => None,
+        _ if stops => Some(STOP_SIGNAL_DELAY),
+        _ => has(&[SIGALRM, SIGUSR1, SIGUSR2]).then_some(OTHER_SIGNAL_DELAY),
     }
 }
 
@@ -250,12 +255,15 @@ mod tests {
     fn signals_that_programs_get_all_the_time_end_no_call() {
         let only = |signal: i32| Some(1 << (signal - 1));
         for signal in [libc::SIGCHLD, libc::SIGURG, libc::SIGWINCH, libc::SIGPROF, libc::SIGTSTP] {
-            assert_eq!(ends_after(only(signal), Wait::Other), None);
+            assert_eq!(call_age_for_interrupt(only(signal), WaitKind::Other), None);
         }
-        assert_eq!(ends_after(only(libc::SIGKILL), Wait::Other), Some(Duration::ZERO));
-        assert_eq!(ends_after(only(libc::SIGALRM), Wait::Close), None);
-        assert_eq!(ends_after(only(libc::SIGTERM), Wait::Pages), None);
-        assert_eq!(signals_of(nix::unistd::gettid().as_raw() as u32), Some(0));
-        assert_eq!(signals_of(0), None);
+        assert_eq!(
+            call_age_for_interrupt(only(libc::SIGKILL), WaitKind::Other),
+            Some(Duration::ZERO)
+        );
+        assert_eq!(call_age_for_interrupt(only(libc::SIGALRM), WaitKind::Close), None);
+        assert_eq!(call_age_for_interrupt(only(libc::SIGTERM), WaitKind::PageCacheRead), None);
+        assert_eq!(pending_signals(nix::unistd::gettid().as_raw() as u32), Some(0));
+        assert_eq!(pending_signals(0), None);
     }
 }

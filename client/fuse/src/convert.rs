@@ -29,21 +29,21 @@ pub(crate) fn open_flags(flags: i32) -> OpenFlags {
 }
 
 /// Whether writes go to the end of the file.
-pub(crate) fn appends(flags: i32) -> bool {
+pub(crate) fn is_append_mode(flags: i32) -> bool {
     flags & libc::O_APPEND != 0
 }
 
 /// The FOPEN flags for the reply to an open with `flags`. A file that is opened for appending
 /// bypasses the page cache, because the kernel doesn't know at which offset the writes will land.
-pub(crate) fn caches(flags: i32) -> u32 {
-    match appends(flags) && flags & libc::O_ACCMODE != libc::O_RDONLY {
+pub(crate) fn kernel_open_flags(flags: i32) -> u32 {
+    match is_append_mode(flags) && flags & libc::O_ACCMODE != libc::O_RDONLY {
         true => open::DIRECT_IO,
         false => 0,
     }
 }
 
 /// The kind of special file that mknod(2) asks for.
-pub(crate) fn special(mode: u32) -> Option<FileKind> {
+pub(crate) fn special_file_kind(mode: u32) -> Option<FileKind> {
     match mode & libc::S_IFMT {
         libc::S_IFIFO => Some(FileKind::Fifo),
         libc::S_IFSOCK => Some(FileKind::Socket),

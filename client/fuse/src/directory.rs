@@ -13,19 +13,19 @@ use ebb_client::{Attr, DirEntry, FileKind, InodeId, KnownPart, Note, Result};
 use std::sync::Arc;
 
 /// Number of directory entries that one request to the metadata plane fetches.
-const PAGE: u32 = 1000;
+const ENTRIES_PER_PAGE: u32 = 1000;
 /// The directory offset of the first real entry, after `.` and `..`.
-const FIRST: u64 = 2;
+const FIRST_ENTRY_OFFSET: u64 = 2;
 
 #[derive(Default)]
 pub(crate) struct DirStream {
     /// For each page of entries that was read so far: the directory offset of its first entry, and
     /// the name before that entry. A seek backwards restarts from one of these.
-    starts: Vec<(u64, Vec<u8>)>,
+    page_starts: Vec<(u64, Vec<u8>)>,
     /// The directory offset of the first entry of `page`. `None`: no page was read yet.
     first: Option<u64>,
     page: Vec<DirEntry>,
-    end: bool,
+    is_last_page: bool,
     /// The journal's copy of the names in `page`. With it, the mount's next server process
     /// continues the listing after the last name that the kernel has received.
     note: Option<Note>,
@@ -36,7 +36,7 @@ impl DirStream {
     /// `names`, so that the listing can continue after any of them.
     pub(crate) fn inherited(first: u64, names: &[u8], note: Note) -> Self {
         let names = names.split_inclusive(|b| *b == 0).map(|name| name[..name.len() - 1].to_vec());
-        Self { starts: (first..).zip(names).collect(), note: Some(note), ..Self::default() }
+        Self { page_starts: (first..).zip(names).collect(), note: Some(note), ..Self::default() }
     }
 
     /// The entries from a position to the end of its page; empty at the end of the directory.
@@ -47,26 +47,29 @@ impl DirStream {
         stream: u64,
         position: u64,
     ) -> Result<&[DirEntry]> {
-        let position = position.max(FIRST);
+        let position = position.max(FIRST_ENTRY_OFFSET);
         let mut first = match self.first.filter(|first| *first <= position) {
             Some(first) => first,
             None => {
-                self.starts.retain(|(first, _)| *first <= position);
-                let (first, after) = self.starts.last().cloned().unwrap_or((FIRST, Vec::new()));
-                self.load(s, dir, stream, first, after).await?
+                self.page_starts.retain(|(first, _)| *first <= position);
+                let (first, after) =
+                    self.page_starts.last().cloned().unwrap_or((FIRST_ENTRY_OFFSET, Vec::new()));
+                self.load_page(s, dir, stream, first, after).await?
             }
         };
         while position >= first + self.page.len() as u64 {
-            let Some(last) = self.page.last().filter(|_| !self.end) else { return Ok(&[]) };
+            let Some(last) = self.page.last().filter(|_| !self.is_last_page) else {
+                return Ok(&[]);
+            };
             let next = first + self.page.len() as u64;
-            first = self.load(s, dir, stream, next, last.name.clone()).await?;
+            first = self.load_page(s, dir, stream, next, last.name.clone()).await?;
         }
         Ok(&self.page[(position - first) as usize..])
     }
 
     /// Reads the page after the name `after`, whose first entry has the position `first`. Returns
     /// `first`.
-    async fn load(
+    async fn load_page(
         &mut self,
         s: &Shared,
         inode: InodeId,
@@ -74,7 +77,7 @@ impl DirStream {
         first: u64,
         after: Vec<u8>,
     ) -> Result<u64> {
-        (self.page, self.end) = s.fs.read_names(inode, &after, PAGE).await?;
+        (self.page, self.is_last_page) = s.fs.read_names(inode, &after, ENTRIES_PER_PAGE).await?;
         self.first = Some(first);
         s.notes.write(&mut self.note, || {
             let mut names = Vec::new();
@@ -84,8 +87,8 @@ impl DirStream {
             }
             MountRecord::Page { stream, first, names }
         });
-        if self.starts.last().is_none_or(|(known, _)| *known < first) {
-            self.starts.push((first, after));
+        if self.page_starts.last().is_none_or(|(known, _)| *known < first) {
+            self.page_starts.push((first, after));
         }
         Ok(first)
     }
@@ -120,22 +123,34 @@ impl Shared {
                 *stream = DirStream::default();
             }
             let part = async {
-                Ok((s.dots(dir, offset).await?, stream.entries_from(&s, dir, id, offset).await?))
+                Ok((
+                    s.dot_entries(dir, offset).await?,
+                    stream.entries_from(&s, dir, id, offset).await?,
+                ))
             };
             match part.await {
-                Ok((dots, entries)) => {
-                    s.list(node, &dots, entries, offset, Listing::new(size, is_plus), reply)
-                }
-                Err(e) if s.removed(dir, &e).await.is_some() => drop(reply.ok(&[])),
+                Ok((dot_entries, entries)) => s.reply_with_listing(
+                    node,
+                    &dot_entries,
+                    entries,
+                    offset,
+                    Listing::new(size, is_plus),
+                    reply,
+                ),
+                Err(e) if s.removed_dir_attr(dir, &e).await.is_some() => drop(reply.ok(&[])),
                 Err(e) => reply.fail("readdir", &e),
             }
         });
     }
 
     /// The entries `.` and `..`, as far as a listing from `offset` includes them.
-    async fn dots(&self, dir: InodeId, offset: u64) -> Result<Vec<(&'static [u8], InodeId)>> {
+    async fn dot_entries(
+        &self,
+        dir: InodeId,
+        offset: u64,
+    ) -> Result<Vec<(&'static [u8], InodeId)>> {
         let parent = match self.nodes.parent(dir) {
-            _ if offset >= FIRST => return Ok(Vec::new()),
+            _ if offset >= FIRST_ENTRY_OFFSET => return Ok(Vec::new()),
             _ if dir == InodeId::ROOT => InodeId::ROOT,
             Some(parent) => parent,
             None => match self.fs.parent(dir).await {
@@ -149,10 +164,10 @@ impl Shared {
         Ok([(&b"."[..], dir), (b"..", parent)][offset as usize..].to_vec())
     }
 
-    fn list(
+    fn reply_with_listing(
         &self,
         node: u64,
-        dots: &[(&[u8], InodeId)],
+        dot_entries: &[(&[u8], InodeId)],
         entries: &[DirEntry],
         offset: u64,
         mut listing: Listing,
@@ -160,9 +175,10 @@ impl Shared {
     ) {
         // The guard delays cache invalidations until the kernel has this reply, so that the reply
         // can't bring back outdated attributes.
-        let (turn, dir, mut next) = (self.kernel.turn(), InodeId::of_number(node), offset + 1..);
+        let (turn, dir, mut next) =
+            (self.kernel.lock_for_reply(), InodeId::of_number(node), offset + 1..);
         let mut after = || next.next().unwrap_or_default();
-        for (name, inode) in dots {
+        for (name, inode) in dot_entries {
             listing.add(name, after(), inode.number(), Some(FileKind::Directory), || None);
         }
         for DirEntry { name, attr, known } in entries {
@@ -170,7 +186,8 @@ impl Shared {
             // file type are unknown. The kernel then gets only the name.
             let kind = (*known != KnownPart::Name).then_some(attr.kind);
             let entry = || {
-                let node = (*known == KnownPart::Attrs).then(|| self.node_of(attr, node, name))?;
+                let node =
+                    (*known == KnownPart::Attrs).then(|| self.record_lookup(attr, node, name))?;
                 let mut ttl = turn.attr_ttl(attr);
                 if !ttl.is_zero() {
                     ttl = ttl.min(turn.name_ttl(dir, name, attr.inode));

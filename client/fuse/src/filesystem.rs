@@ -1,8 +1,8 @@
 //! Answers the kernel's requests.
 
-use crate::answer::unless_unlinked;
+use crate::answer::stale_if_unlinked;
 use crate::connection::Reply;
-use crate::convert::{appends, open_flags, special};
+use crate::convert::{is_append_mode, open_flags, special_file_kind};
 use crate::kernel::{Body, Io, Operation, Request};
 use crate::shim::Shared;
 use crate::stats::Call;
@@ -18,8 +18,9 @@ impl Shared {
         match operation {
             Operation::Lookup(name) => self.lookup(node, name.to_vec(), reply),
             Operation::Getattr(file) => self.start(Call::Getattr, reply, async move |s, reply| {
-                let found =
-                    s.or_removed(inode, s.fs.getattr(inode).await, &SetAttr::default()).await;
+                let found = s
+                    .or_removed_dir_attr(inode, s.fs.getattr(inode).await, &SetAttr::default())
+                    .await;
                 // If the open file's S3 object was replaced, reads of that file must fail with
                 // ESTALE. If the kernel got the new object's size, it might report the end of the
                 // file instead.
@@ -29,8 +30,8 @@ impl Shared {
                 });
                 s.attributes("getattr", found, reply);
             }),
-            Operation::Setattr { set, is_by_path, ends_privileges } => {
-                self.setattr(inode, set, is_by_path.then_some(thread), ends_privileges, reply);
+            Operation::Setattr { set, is_by_path, clears_setid_bits } => {
+                self.setattr(inode, set, is_by_path.then_some(thread), clears_setid_bits, reply);
             }
             Operation::Readlink => self.start(Call::Readlink, reply, async move |s, reply| {
                 reply.with("readlink", s.fs.readlink(inode).await);
@@ -42,7 +43,11 @@ impl Shared {
                 let name = name.to_vec();
                 self.start(Call::Mkdir, reply, async move |s, reply| {
                     let made =
-                        s.fs.in_dirs(&[inode], s.fs.mkdir(inode, &name, mode, owner).await).await;
+                        s.fs.enoent_if_dir_removed(
+                            &[inode],
+                            s.fs.mkdir(inode, &name, mode, owner).await,
+                        )
+                        .await;
                     s.entry("mkdir", node, &name, made, reply);
                 });
             }
@@ -50,13 +55,21 @@ impl Shared {
                 let (name, target) = (name.to_vec(), target.to_vec());
                 self.start(Call::Symlink, reply, async move |s, reply| {
                     let made = s.fs.symlink(inode, &name, &target, owner).await;
-                    s.entry("symlink", node, &name, s.fs.in_dirs(&[inode], made).await, reply);
+                    s.entry(
+                        "symlink",
+                        node,
+                        &name,
+                        s.fs.enoent_if_dir_removed(&[inode], made).await,
+                        reply,
+                    );
                 });
             }
             Operation::Link { file, name } => {
                 let (file, name) = (InodeId::of_number(file), name.to_vec());
                 self.start(Call::Link, reply, async move |s, reply| {
-                    let made = s.fs.in_dirs(&[inode], s.fs.link(file, inode, &name).await).await;
+                    let made =
+                        s.fs.enoent_if_dir_removed(&[inode], s.fs.link(file, inode, &name).await)
+                            .await;
                     s.entry("link", node, &name, made, reply);
                 });
             }
@@ -65,47 +78,59 @@ impl Shared {
                 self.start(Call::Unlink, reply, async move |s, reply| {
                     reply.done(
                         "unlink",
-                        s.fs.in_dirs(&[inode], s.fs.unlink(inode, &name).await).await,
+                        s.fs.enoent_if_dir_removed(&[inode], s.fs.unlink(inode, &name).await).await,
                     );
                 });
             }
             Operation::Rmdir(name) => {
                 let name = name.to_vec();
                 self.start(Call::Rmdir, reply, async move |s, reply| {
-                    let result = s.fs.in_dirs(&[inode], s.fs.rmdir(inode, &name).await).await;
-                    s.follow_refusal(&result, inode, &name).await;
+                    let result =
+                        s.fs.enoent_if_dir_removed(&[inode], s.fs.rmdir(inode, &name).await).await;
+                    s.recache_name_after_enotempty(&result, inode, &name).await;
                     reply.done("rmdir", result);
                 });
             }
             Operation::Rename { to, flags, name, new_name } => {
                 self.rename(node, name.to_vec(), to, new_name.to_vec(), flags, reply);
             }
-            Operation::Open { flags, ends_privileges } => {
+            Operation::Open { flags, clears_setid_bits } => {
                 self.start(Call::Open, reply, async move |s, reply| {
-                    let opened = s.open(node, thread, open_flags(flags), appends(flags)).await;
-                    match s.opened(opened, ends_privileges).await {
+                    let opened =
+                        s.open(node, thread, open_flags(flags), is_append_mode(flags)).await;
+                    match s.opened(opened, clears_setid_bits).await {
                         Ok(file) => {
-                            let caches = s.at_open(&file.attr, file.handle, flags).await;
+                            let caches = s
+                                .prepare_kernel_cache_for_open(&file.attr, file.handle, flags)
+                                .await;
                             let is_taken = reply.ok(&Body::default().opened(file.handle.0, caches));
-                            s.release_unless(is_taken, inode, file.handle).await;
+                            s.release_unless_taken(is_taken, inode, file.handle).await;
                         }
                         Err(e) => reply.fail("open", &e),
                     }
                 });
             }
-            Operation::Create { flags, mode, ends_privileges, name: Some(name) } => {
+            Operation::Create { flags, mode, clears_setid_bits, name: Some(name) } => {
                 let name = name.to_vec();
                 self.start(Call::Create, reply, async move |s, reply| {
                     let made = s.fs.create(inode, &name, mode, owner, open_flags(flags)).await;
-                    let made = s.opened(s.fs.in_dirs(&[inode], made).await, ends_privileges).await;
-                    s.created("create", Some((inode, &name)), made, flags, reply).await;
+                    let made = s
+                        .opened(s.fs.enoent_if_dir_removed(&[inode], made).await, clears_setid_bits)
+                        .await;
+                    s.reply_created("create", Some((inode, &name)), made, flags, reply).await;
                 });
             }
             Operation::Create { flags, mode, name: None, .. } => {
                 self.start(Call::Tmpfile, reply, async move |s, reply| {
                     let made = s.fs.create_tmpfile(inode, mode, owner).await;
-                    s.created("tmpfile", None, s.fs.in_dirs(&[inode], made).await, flags, reply)
-                        .await;
+                    s.reply_created(
+                        "tmpfile",
+                        None,
+                        s.fs.enoent_if_dir_removed(&[inode], made).await,
+                        flags,
+                        reply,
+                    )
+                    .await;
                 });
             }
             Operation::Read(io) => self.start(Call::Read, reply, async move |s, reply| {
@@ -122,7 +147,7 @@ impl Shared {
                 reply.done("fsync", s.fs.fsync(file).await);
             }),
             Operation::Release(file) => self.start(Call::Release, reply, async move |s, reply| {
-                s.models.closing(inode, file).await;
+                s.models.record_close(inode, file).await;
                 reply.done("release", s.fs.release(file).await);
             }),
             Operation::Fallocate { file, offset, length, mode } => {
@@ -191,9 +216,11 @@ impl Shared {
             let found = match &name[..] {
                 // The kernel looks up `.` when it has only a file handle of the inode
                 // (open_by_handle_at, NFS), and needs its attributes.
-                b"." => s.fs.getattr(parent).await.and_then(unless_unlinked),
+                b"." => s.fs.getattr(parent).await.and_then(stale_if_unlinked),
                 b".." => s.parent(parent).await,
-                name => s.fs.in_dirs(&[parent], s.fs.lookup(parent, name).await).await,
+                name => {
+                    s.fs.enoent_if_dir_removed(&[parent], s.fs.lookup(parent, name).await).await
+                }
             };
             s.entry("lookup", node, &name, found, reply);
         });
@@ -206,28 +233,28 @@ impl Shared {
         inode: InodeId,
         set: SetAttr,
         by_path: Option<u32>,
-        ends_privileges: bool,
+        clears_setid_bits: bool,
         reply: Reply,
     ) {
         if set.size.is_some() {
-            self.versions.written(inode);
+            self.versions.record_write(inode);
         }
         // Only a truncate clears the set-user-ID and set-group-ID bits here. For a chown, the
         // metadata plane clears them.
-        let ends_privileges = set.size.is_some() && ends_privileges;
+        let clears_setid_bits = set.size.is_some() && clears_setid_bits;
         self.start(Call::Setattr, reply, async move |s, reply| {
             let result = async {
                 let attr = match by_path.filter(|_| set.size.is_some()) {
                     Some(thread) => s.truncate(inode, thread, set).await?,
                     None => s.fs.setattr(inode, set).await?,
                 };
-                if ends_privileges { s.fs.end_privileges(attr).await } else { Ok(attr) }
+                if clears_setid_bits { s.fs.clear_setid_bits(attr).await } else { Ok(attr) }
             };
             let result = result.await;
             if set.size.is_some() {
-                s.models.stop(inode).await;
+                s.models.stop_stream(inode).await;
             }
-            s.attributes("setattr", s.or_removed(inode, result, &set).await, reply);
+            s.attributes("setattr", s.or_removed_dir_attr(inode, result, &set).await, reply);
         });
     }
 
@@ -240,7 +267,7 @@ impl Shared {
         owner: Owner,
         reply: Reply,
     ) {
-        let (parent, kind) = (InodeId::of_number(node), special(mode));
+        let (parent, kind) = (InodeId::of_number(node), special_file_kind(mode));
         if kind.is_none() && mode & libc::S_IFMT != libc::S_IFREG {
             return reply.error(libc::EINVAL);
         }
@@ -254,7 +281,13 @@ impl Shared {
                 s.fs.release(file.handle).await?;
                 Ok(file.attr)
             };
-            s.entry("mknod", node, &name, s.fs.in_dirs(&[parent], made.await).await, reply);
+            s.entry(
+                "mknod",
+                node,
+                &name,
+                s.fs.enoent_if_dir_removed(&[parent], made.await).await,
+                reply,
+            );
         });
     }
 
@@ -273,15 +306,15 @@ impl Shared {
         self.start(Call::Rename, reply, async move |s, reply| {
             let [from, to] = [node, new_node].map(InodeId::of_number);
             let result = s.fs.rename(from, &name, to, &new_name, flags).await;
-            let result = s.fs.in_dirs(&[from, to], result).await;
+            let result = s.fs.enoent_if_dir_removed(&[from, to], result).await;
             if result.is_ok() {
-                s.follow_rename(node, new_node, &new_name).await;
+                s.update_parent_after_rename(node, new_node, &new_name).await;
                 if flags & libc::RENAME_EXCHANGE != 0 {
-                    s.follow_rename(new_node, node, &name).await;
+                    s.update_parent_after_rename(new_node, node, &name).await;
                 }
             }
-            s.follow_refusal(&result, from, &name).await;
-            s.follow_refusal(&result, to, &new_name).await;
+            s.recache_name_after_enotempty(&result, from, &name).await;
+            s.recache_name_after_enotempty(&result, to, &new_name).await;
             reply.done("rename", result);
         });
     }
@@ -289,7 +322,7 @@ impl Shared {
     /// Looks `name` up again if its rmdir or rename has failed with ENOTEMPTY. The client has
     /// dropped the name from its cache, but the kernel keeps it. Without this look-up, the next
     /// change of the name would have to wait for a recall (R84).
-    async fn follow_refusal(&self, result: &Result<()>, dir: InodeId, name: &[u8]) {
+    async fn recache_name_after_enotempty(&self, result: &Result<()>, dir: InodeId, name: &[u8]) {
         if result.as_ref().is_err_and(|e| e.errno() == libc::ENOTEMPTY) {
             let _ = self.fs.lookup(dir, name).await;
         }
@@ -297,12 +330,12 @@ impl Shared {
 
     /// Records the new parent of a renamed directory. After a rename the kernel moves its own entry
     /// from the directory node `from` to `to`, and the mount's table of nodes must match.
-    async fn follow_rename(&self, from: u64, to: u64, name: &[u8]) {
+    async fn update_parent_after_rename(&self, from: u64, to: u64, name: &[u8]) {
         let parent = InodeId::of_number(to);
         if let Ok(attr) = self.fs.lookup(parent, name).await
             && attr.kind == FileKind::Directory
         {
-            self.nodes.moved(attr.inode, from, to);
+            self.nodes.record_rename(attr.inode, from, to);
         }
     }
 
@@ -313,11 +346,11 @@ impl Shared {
         let call = self.meter.begin(Call::Write);
         // The writeback of a mapping's pages must go to the given offset, even if the file is open
         // with O_APPEND.
-        let is_append = appends(io.flags) && !io.is_writeback;
-        let ends_privileges =
-            io.ends_privileges && self.fs.has_privileges(io.file).unwrap_or(false);
+        let is_append = is_append_mode(io.flags) && !io.is_writeback;
+        let clears_setid_bits =
+            io.clears_setid_bits && self.fs.has_setid_bits(io.file).unwrap_or(false);
         let copy = || match is_append {
-            _ if ends_privileges || io.needs_sync() => Ok(None),
+            _ if clears_setid_bits || io.needs_sync() => Ok(None),
             true => Ok(self.fs.try_append(io.file, data)?.map(|a| (a.offset, a.unsent))),
             false => {
                 Ok(self.fs.try_write(io.file, io.offset, data)?.map(|unsent| (io.offset, unsent)))
@@ -339,8 +372,8 @@ impl Shared {
         let data = data.to_vec();
         self.resume(call, reply, async move |s, reply| {
             let written = async {
-                if ends_privileges {
-                    s.fs.end_privileges(s.fs.getattr(inode).await?).await?;
+                if clears_setid_bits {
+                    s.fs.clear_setid_bits(s.fs.getattr(inode).await?).await?;
                 }
                 match is_append {
                     true => s.fs.append(io.file, &data).await,
@@ -358,7 +391,7 @@ impl Shared {
                 // The append has landed at another offset than the kernel assumed, so the cached
                 // pages are dropped. A separate task does that, because this call has ended.
                 s.spawn(async move |s| s.kernel.forget_pages(inode).await);
-            } else if ends_privileges {
+            } else if clears_setid_bits {
                 s.kernel.forget(inode);
             }
         });

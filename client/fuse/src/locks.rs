@@ -13,7 +13,7 @@ impl Shared {
         // This may be the open file's last descriptor, but the kernel sends RELEASE only after
         // close(2) has returned. The leader is told now, so that another client's lock request
         // waits for that release instead of failing.
-        if let Err(e) = self.fs.closing(handle).await {
+        if let Err(e) = self.fs.announce_possible_last_close(handle).await {
             tracing::debug!(error = %e, "the metadata leader doesn't know of this close yet: a lock may be refused for a moment");
         }
         flushed.and(unlocked)
@@ -33,9 +33,9 @@ impl Shared {
             && !self.versions.opened(&attr, None, false).keep_cache
         {
             // The previous owner of the lock may have written to the file.
-            self.models.stop(inode).await;
+            self.models.stop_stream(inode).await;
             self.kernel.forget_pages(inode).await;
-            self.versions.dropped(&attr);
+            self.versions.record_pages_dropped(&attr);
         }
         Ok(())
     }

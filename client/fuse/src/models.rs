@@ -20,19 +20,19 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit, RwLock, Semaphore};
 
 /// Minimum size of a file that is preloaded into the page cache as a model.
-const FILE_BYTES_MIN: u64 = 16 << 20;
+const STREAMED_FILE_BYTES_MIN: u64 = 16 << 20;
 const BLOCK_BYTES: u64 = 1 << 20;
 /// Maximum number of blocks that all model preloads together have in flight. Each block may take a
 /// connection to S3.
-const BLOCKS_MAX: usize = 48;
+const STREAM_BLOCKS_IN_FLIGHT_MAX: usize = 48;
 /// A mapped file of another format gets a stream after so many large reads out of order.
-const LEAPS: u32 = 8;
+const OUT_OF_ORDER_READS_MIN: u32 = 8;
 /// The kernel reads at least so much around a touched page, unless the program says that its
 /// accesses are random, as databases do.
-const LEAP_BYTES_MIN: u32 = 64 << 10;
+const OUT_OF_ORDER_READ_BYTES_MIN: u32 = 64 << 10;
 /// Maximum number of model files for which the name of the model's next file (its next "shard") is
 /// remembered.
-const SHARDS_MAX: usize = 4_096;
+const MODEL_SHARD_NAMES_MAX: usize = 4_096;
 
 /// A large file that is open for reading.
 struct LargeFile {
@@ -40,31 +40,31 @@ struct LargeFile {
     handles: Vec<FileHandle>,
     /// The end of the last read, and the number of large reads out of order so far.
     next: u64,
-    leaps: u32,
+    out_of_order_reads: u32,
     /// Whether a preload of this file was already tried. There is no second try until an open finds
     /// that the file has changed.
-    is_tried: bool,
-    stream: Option<Arc<Stream>>,
+    was_stream_tried: bool,
+    stream: Option<Arc<ModelStream>>,
 }
 
 /// The state of a mount's preloads ("streams") of model files into the kernel's page cache.
-pub(crate) struct Models {
+pub(crate) struct ModelStreams {
     files: Mutex<HashMap<InodeId, LargeFile>>,
     /// For each file of a model that is split into several files: the directory and the name of the
     /// next file.
-    next_shards: Mutex<HashMap<InodeId, (InodeId, Vec<u8>)>>,
-    window: Arc<Semaphore>,
+    next_model_shards: Mutex<HashMap<InodeId, (InodeId, Vec<u8>)>>,
+    block_permits: Arc<Semaphore>,
     /// The total size of the files that are being preloaded now, in bytes.
     streamed_bytes: AtomicU64,
-    stores: Arc<Stores>,
+    page_cache_stores: Arc<PageCacheStores>,
 }
 
 /// Tracks the writes into the kernel's page cache (FUSE_NOTIFY_STORE) that are in flight. Each file
 /// with such a write has a lock, which the write holds for reading.
 #[derive(Default)]
-struct Stores(Mutex<HashMap<InodeId, Weak<RwLock<()>>>>);
+struct PageCacheStores(Mutex<HashMap<InodeId, Weak<RwLock<()>>>>);
 
-impl Stores {
+impl PageCacheStores {
     /// Marks a write into the file's page cache as in flight, until the guard is dropped. The
     /// caller must check afterwards that its bytes are still current.
     async fn begin(&self, inode: InodeId) -> OwnedRwLockReadGuard<()> {
@@ -85,52 +85,54 @@ impl Stores {
     }
 }
 
-struct Block {
+struct StreamBlock {
     fetch: SharedFuture<BoxFuture<'static, Result<Bytes>>>,
     /// The ranges of this block that the kernel is reading itself. The kernel has their pages
     /// locked, so the preload must not write them.
-    asked: Vec<Range<u64>>,
+    kernel_read_ranges: Vec<Range<u64>>,
 }
 
 #[derive(Default)]
-struct Blocks {
-    in_flight: BTreeMap<u64, Block>,
+struct StreamBlocks {
+    in_flight: BTreeMap<u64, StreamBlock>,
     /// The next block that the preload fetches in order. All lower blocks were already requested,
-    /// and so were the higher blocks in `begun`.
+    /// and so were the higher blocks in `begun_out_of_order`.
     next: u64,
-    begun: BTreeSet<u64>,
+    begun_out_of_order: BTreeSet<u64>,
 }
 
-struct Stream {
+struct ModelStream {
     /// The FUSE node id whose page cache is filled.
     node: u64,
     size: u64,
     reader: Reader,
     connection: Arc<Connection>,
-    blocks: Mutex<Blocks>,
+    blocks: Mutex<StreamBlocks>,
     is_stopped: AtomicBool,
-    stores: Arc<Stores>,
+    page_cache_stores: Arc<PageCacheStores>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Default for Models {
+impl Default for ModelStreams {
     fn default() -> Self {
-        let (files, next_shards, streamed_bytes, stores) = Default::default();
-        let window = Arc::new(Semaphore::new(BLOCKS_MAX));
-        Self { files, next_shards, streamed_bytes, window, stores }
+        let (files, next_model_shards, streamed_bytes, page_cache_stores) = Default::default();
+        let block_permits = Arc::new(Semaphore::new(STREAM_BLOCKS_IN_FLIGHT_MAX));
+        Self { files, next_model_shards, streamed_bytes, block_permits, page_cache_stores }
     }
 }
 
-impl Models {
+impl ModelStreams {
     /// If `name` looks like one file of a split model (`model-00001-of-00004…`), remembers the name
     /// of the next file, for prefetching it later.
-    pub(crate) fn found(&self, a: &Attr, dir: InodeId, name: &[u8]) {
-        if let Some(next) = (a.size >= FILE_BYTES_MIN).then(|| next_shard(name)).flatten() {
-            let mut shards = lock(&self.next_shards);
-            if shards.len() >= SHARDS_MAX {
+    pub(crate) fn record_shard_name(&self, a: &Attr, dir: InodeId, name: &[u8]) {
+        if let Some(next) =
+            (a.size >= STREAMED_FILE_BYTES_MIN).then(|| next_model_shard_name(name)).flatten()
+        {
+            let mut shards = lock(&self.next_model_shards);
+            if shards.len() >= MODEL_SHARD_NAMES_MAX {
                 shards.clear();
             }
             shards.insert(a.inode, (dir, next));
@@ -141,34 +143,34 @@ impl Models {
     /// preload if the open is for writing, or if the kernel drops the file's pages (`!is_same`).
     pub(crate) async fn opened(&self, a: &Attr, file: FileHandle, writes: bool, is_same: bool) {
         if writes || !is_same {
-            self.stop(a.inode).await;
+            self.stop_stream(a.inode).await;
         }
-        if !writes && a.size >= FILE_BYTES_MIN {
+        if !writes && a.size >= STREAMED_FILE_BYTES_MIN {
             let new = || LargeFile {
                 size: 0,
                 handles: Vec::new(),
                 next: 0,
-                leaps: 0,
-                is_tried: false,
+                out_of_order_reads: 0,
+                was_stream_tried: false,
                 stream: None,
             };
             let mut files = lock(&self.files);
             let large_file = files.entry(a.inode).or_insert_with(new);
             large_file.handles.push(file);
             large_file.size = a.size;
-            large_file.is_tried &= is_same;
+            large_file.was_stream_tried &= is_same;
         }
     }
 
     /// Records the close of a handle, and stops the file's preload if it was the last one. Must be
     /// called before the handle is released.
-    pub(crate) async fn closing(&self, inode: InodeId, file: FileHandle) {
+    pub(crate) async fn record_close(&self, inode: InodeId, file: FileHandle) {
         let is_last = lock(&self.files).get_mut(&inode).is_some_and(|large_file| {
             large_file.handles.retain(|other| *other != file);
             large_file.handles.is_empty()
         });
         if is_last {
-            self.stop(inode).await;
+            self.stop_stream(inode).await;
             lock(&self.files).retain(|_, large_file| {
                 !large_file.handles.is_empty() || large_file.stream.is_some()
             });
@@ -177,12 +179,12 @@ impl Models {
 
     /// Stops preloading the file. After this returns, no bytes that were fetched earlier reach the
     /// kernel's page cache.
-    pub(crate) async fn stop(&self, inode: InodeId) {
+    pub(crate) async fn stop_stream(&self, inode: InodeId) {
         let Some(stream) = lock(&self.files).get(&inode).and_then(|w| w.stream.clone()) else {
-            return self.stores.wait(inode).await;
+            return self.page_cache_stores.wait(inode).await;
         };
         stream.is_stopped.store(true, SeqCst);
-        self.stores.wait(inode).await;
+        self.page_cache_stores.wait(inode).await;
         if let Some(large_file) = lock(&self.files).get_mut(&inode) {
             large_file.stream.take_if(|now| Arc::ptr_eq(now, &stream));
         }
@@ -202,21 +204,23 @@ impl Shared {
         let range = io.offset..io.offset.saturating_add(io.size.into());
         // O_DIRECT reads bypass the page cache, so they neither start a preload nor read from one.
         let is_direct = io.flags & libc::O_DIRECT != 0;
-        let (mut stream, mut is_candidate, mut leaps) = (None, false, false);
+        let (mut stream, mut is_candidate, mut out_of_order_reads) = (None, false, false);
         if let Some(large_file) = lock(&self.models.files).get_mut(&inode).filter(|_| !is_direct) {
-            let is_leap =
-                io.size >= LEAP_BYTES_MIN && io.offset.abs_diff(large_file.next) > 4 * BLOCK_BYTES;
-            (large_file.next, large_file.leaps) =
-                (range.end, large_file.leaps.saturating_add(is_leap.into()));
-            (stream, is_candidate) = (large_file.stream.clone(), !large_file.is_tried);
-            leaps = is_candidate && is_leap && large_file.leaps == LEAPS;
+            let is_out_of_order = io.size >= OUT_OF_ORDER_READ_BYTES_MIN
+                && io.offset.abs_diff(large_file.next) > 4 * BLOCK_BYTES;
+            (large_file.next, large_file.out_of_order_reads) =
+                (range.end, large_file.out_of_order_reads.saturating_add(is_out_of_order.into()));
+            (stream, is_candidate) = (large_file.stream.clone(), !large_file.was_stream_tried);
+            out_of_order_reads = is_candidate
+                && is_out_of_order
+                && large_file.out_of_order_reads == OUT_OF_ORDER_READS_MIN;
         }
         if let Some(stream) = stream.filter(|stream| stream.node == node)
             && let Some(bytes) = stream.read(range).await
         {
             return Ok(bytes);
         }
-        if leaps {
+        if out_of_order_reads {
             let s = Arc::clone(self);
             // This runs in a blocking thread, because reading the process's memory maps may wait
             // for the page fault that caused this read.
@@ -233,15 +237,17 @@ impl Shared {
 
     fn begin_stream(self: &Arc<Self>, node: u64, file: FileHandle) {
         let inode = InodeId::of_number(node);
-        let (Ok(reader), bytes_max) = (self.fs.reader(file), available_bytes() / 5 * 4) else {
-            return;
-        };
-        let mut files = lock(&self.models.files);
-        let Some(large_file) = files.get_mut(&inode).filter(|w| !w.is_tried && w.stream.is_none())
+        let (Ok(reader), bytes_max) = (self.fs.reader(file), available_memory_bytes() / 5 * 4)
         else {
             return;
         };
-        large_file.is_tried = true;
+        let mut files = lock(&self.models.files);
+        let Some(large_file) =
+            files.get_mut(&inode).filter(|w| !w.was_stream_tried && w.stream.is_none())
+        else {
+            return;
+        };
+        large_file.was_stream_tried = true;
         // All running preloads together must fit into 80 % of the available memory. Otherwise a
         // preload would evict its own first pages.
         let size = large_file.size;
@@ -255,15 +261,22 @@ impl Shared {
         }
         let (blocks, is_stopped) = Default::default();
         let connection = Arc::clone(&self.kernel.connection);
-        let stores = Arc::clone(&self.models.stores);
-        let stream =
-            Arc::new(Stream { node, size, reader, connection, blocks, is_stopped, stores });
+        let page_cache_stores = Arc::clone(&self.models.page_cache_stores);
+        let stream = Arc::new(ModelStream {
+            node,
+            size,
+            reader,
+            connection,
+            blocks,
+            is_stopped,
+            page_cache_stores,
+        });
         large_file.stream = Some(Arc::clone(&stream));
         let s = Arc::clone(self);
         self.runtime.spawn(async move {
-            stream.run(&s.models.window).await;
+            stream.run(&s.models.block_permits).await;
             s.models.streamed_bytes.fetch_sub(size, SeqCst);
-            let next = lock(&s.models.next_shards).get(&inode).cloned();
+            let next = lock(&s.models.next_model_shards).get(&inode).cloned();
             if let Some((dir, name)) = next.filter(|_| !stream.is_stopped.load(SeqCst))
                 && let Err(e) = s.prefetch(dir, &name).await
             {
@@ -278,7 +291,7 @@ impl Shared {
     ///
     /// Does nothing if the file is open for writing: a mapping may have changed that byte.
     pub(crate) async fn store_last_byte(&self, file: &Attr, last: u8) {
-        let _storing = self.models.stores.begin(file.inode).await;
+        let _storing = self.models.page_cache_stores.begin(file.inode).await;
         if !self.fs.has_writer(file.inode) {
             let connection = Arc::clone(&self.kernel.connection);
             let (node, at) = (file_node(file), file.size - 1);
@@ -293,7 +306,10 @@ impl Shared {
     /// be filled yet, because the kernel doesn't know the file.
     async fn prefetch(&self, dir: InodeId, name: &[u8]) -> Result<()> {
         let inode = self.fs.lookup(dir, name).await?.inode;
-        if lock(&self.models.files).get(&inode).is_some_and(|large_file| large_file.is_tried) {
+        if lock(&self.models.files)
+            .get(&inode)
+            .is_some_and(|large_file| large_file.was_stream_tried)
+        {
             return Ok(());
         }
         let file = self.fs.open(inode, OpenFlags::default()).await?.handle;
@@ -302,17 +318,17 @@ impl Shared {
     }
 }
 
-impl Stream {
-    /// Starts to fetch each block of the file in order, as `window` allows. Returns when the last
-    /// fetch has started, or the preload was stopped.
-    async fn run(self: &Arc<Self>, window: &Arc<Semaphore>) {
+impl ModelStream {
+    /// Starts to fetch each block of the file in order, as `block_permits` allows. Returns when the
+    /// last fetch has started, or the preload was stopped.
+    async fn run(self: &Arc<Self>, block_permits: &Arc<Semaphore>) {
         for number in 0..self.size.div_ceil(BLOCK_BYTES) {
-            let Ok(permit) = Arc::clone(window).acquire_owned().await else { return };
+            let Ok(permit) = Arc::clone(block_permits).acquire_owned().await else { return };
             if self.is_stopped.load(SeqCst) {
                 return;
             }
             let mut blocks = lock(&self.blocks);
-            if !blocks.begun.remove(&number) {
+            if !blocks.begun_out_of_order.remove(&number) {
                 self.begin(&mut blocks, number, Some(permit));
             }
             blocks.next = number + 1;
@@ -327,7 +343,7 @@ impl Stream {
     /// isn't reading itself.
     fn begin(
         self: &Arc<Self>,
-        blocks: &mut Blocks,
+        blocks: &mut StreamBlocks,
         number: u64,
         permit: Option<OwnedSemaphorePermit>,
     ) {
@@ -337,22 +353,28 @@ impl Stream {
             let range = range.clone();
             async move { reader.read(range).await }.boxed().shared()
         };
-        blocks.in_flight.insert(number, Block { fetch: fetch.clone(), asked: Vec::new() });
+        blocks
+            .in_flight
+            .insert(number, StreamBlock { fetch: fetch.clone(), kernel_read_ranges: Vec::new() });
         tokio::spawn(async move {
             let bytes =
                 fetch.await.ok().filter(|bytes| bytes.len() as u64 == range.end - range.start);
-            let storing = stream.stores.begin(InodeId::of_number(stream.node)).await;
+            let storing = stream.page_cache_stores.begin(InodeId::of_number(stream.node)).await;
             // This runs in a blocking thread, because the kernel may wait for a read that this
             // process must serve first.
             tokio::task::spawn_blocking(move || {
-                let asked =
-                    lock(&stream.blocks).in_flight.get(&number).map(|block| block.asked.clone());
+                let kernel_read_ranges = lock(&stream.blocks)
+                    .in_flight
+                    .get(&number)
+                    .map(|block| block.kernel_read_ranges.clone());
                 let store = |bytes: Bytes| {
-                    without(range.clone(), asked.unwrap_or_default()).into_iter().all(|part| {
-                        let bytes = &bytes[(part.start - range.start) as usize
-                            ..(part.end - range.start) as usize];
-                        stream.connection.device.store(stream.node, part.start, bytes)
-                    })
+                    subtract_ranges(range.clone(), kernel_read_ranges.unwrap_or_default())
+                        .into_iter()
+                        .all(|part| {
+                            let bytes = &bytes[(part.start - range.start) as usize
+                                ..(part.end - range.start) as usize];
+                            stream.connection.device.store(stream.node, part.start, bytes)
+                        })
                 };
                 if stream.is_stopped.load(SeqCst) || !bytes.is_some_and(store) {
                     stream.is_stopped.store(true, SeqCst);
@@ -378,11 +400,11 @@ impl Stream {
             for number in range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES) {
                 let whole = self.range_of(number);
                 let part = range.start.max(whole.start)..range.end.min(whole.end);
-                if number >= blocks.next && blocks.begun.insert(number) {
+                if number >= blocks.next && blocks.begun_out_of_order.insert(number) {
                     self.begin(&mut blocks, number, None);
                 }
                 let fetch = blocks.in_flight.get_mut(&number).map(|block| {
-                    block.asked.push(part.clone());
+                    block.kernel_read_ranges.push(part.clone());
                     block.fetch.clone()
                 });
                 parts.push(async move {
@@ -405,7 +427,7 @@ impl Stream {
 }
 
 /// The parts of a range that are in none of the others.
-fn without(range: Range<u64>, mut others: Vec<Range<u64>>) -> Vec<Range<u64>> {
+fn subtract_ranges(range: Range<u64>, mut others: Vec<Range<u64>>) -> Vec<Range<u64>> {
     others.sort_by_key(|other| other.start);
     let (mut parts, mut at) = (Vec::new(), range.start);
     for other in others.into_iter().chain(std::iter::once(range.end..range.end)) {
@@ -433,7 +455,7 @@ fn is_mapped(thread: u32, inode: InodeId) -> bool {
 
 /// The name of a split model's next file, given a name such as `model-00001-of-00004.safetensors`.
 /// `None` for the last file, and for other names.
-fn next_shard(name: &[u8]) -> Option<Vec<u8>> {
+fn next_model_shard_name(name: &[u8]) -> Option<Vec<u8>> {
     let (before, after) = str::from_utf8(name).ok()?.rsplit_once("-of-")?;
     let stem = before.trim_end_matches(|c: char| c.is_ascii_digit());
     let (digits, all) = (&before[stem.len()..], after.split(|c: char| !c.is_ascii_digit()).next()?);
@@ -447,7 +469,7 @@ fn next_shard(name: &[u8]) -> Option<Vec<u8>> {
 
 /// The memory that is available for the page cache, in bytes: the machine's `MemAvailable`, but at
 /// most the limit of this process's cgroup.
-fn available_bytes() -> u64 {
+fn available_memory_bytes() -> u64 {
     let read = |path: &std::path::Path| std::fs::read_to_string(path).unwrap_or_default();
     let machine = read("/proc/meminfo".as_ref()).lines().find_map(|line| {
         line.strip_prefix("MemAvailable:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
@@ -461,8 +483,9 @@ mod tests {
 
     #[test]
     fn a_shard_is_followed_by_the_next_number() {
-        let next =
-            |name: &str| next_shard(name.as_bytes()).map(|n| String::from_utf8(n).expect("text"));
+        let next = |name: &str| {
+            next_model_shard_name(name.as_bytes()).map(|n| String::from_utf8(n).expect("text"))
+        };
         assert_eq!(
             next("model-00009-of-00012.safetensors").as_deref(),
             Some("model-00010-of-00012.safetensors")
@@ -477,7 +500,7 @@ mod tests {
 
     #[test]
     fn a_block_is_stored_without_the_ranges_that_the_kernel_reads() {
-        assert_eq!(without(10..90, vec![50..60, 20..30, 25..40]), [10..20, 40..50, 60..90]);
-        assert!(without(10..90, vec![50..90, 10..50]).is_empty());
+        assert_eq!(subtract_ranges(10..90, vec![50..60, 20..30, 25..40]), [10..20, 40..50, 60..90]);
+        assert!(subtract_ranges(10..90, vec![50..90, 10..50]).is_empty());
     }
 }

@@ -5,7 +5,7 @@
 //! so that no write can follow the last flush.
 
 use crate::mountinfo::{self, MountPlace, Mounted};
-use crate::processes::{find_supervisor, has_dead_orphan};
+use crate::processes::{find_supervisor, has_dead_unsupervised_server};
 use crate::session::{InheritedState, Session};
 use crate::stats::Meter;
 use ebb_client::{ClientError, FileSystem};
@@ -132,18 +132,18 @@ pub enum MountError {
 }
 
 /// The file system's type in the mount table.
-const KIND: &str = "fuse.ebb";
+const FS_TYPE: &str = "fuse.ebb";
 /// The readahead size that a mount sets in the kernel, in KiB. Only root can set it; other users'
 /// mounts keep 128 KiB.
 const READ_AHEAD_KIB: u32 = 1024;
 /// A mount's server process that is alive returns its stats within this time, even if the cluster
 /// doesn't answer. A mount that takes longer may be stuck.
-const STUCK_AFTER: Duration = Duration::from_secs(3);
+const STATS_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for calls in flight when the mount stops.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the server keeps sending queued changes after an unmount, while the cluster is
 /// unreachable.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(3_600);
+const QUEUE_DRAIN_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Returns a future that resolves at the first SIGTERM or SIGINT after this call. Pass it as
 /// `shutdown` to [`mount`].
@@ -202,7 +202,7 @@ pub(crate) async fn finish(
                 }
             };
             tokio::select! {
-                _ = tokio::time::timeout(QUEUE_TIMEOUT, sent) => {}
+                _ = tokio::time::timeout(QUEUE_DRAIN_TIMEOUT, sent) => {}
                 () = shutdown => {}
             }
             return end.map_err(failed);
@@ -210,7 +210,7 @@ pub(crate) async fn finish(
         () = &mut shutdown => {}
     }
     let target = place.clone();
-    let unmounted = tokio::task::spawn_blocking(move || unmount_own(&target)).await;
+    let unmounted = tokio::task::spawn_blocking(move || unmount_if_still_mounted(&target)).await;
     sync(fs).await;
     unmounted
         .map_err(|e| MountError::Unmount { path: path.to_owned(), error: io::Error::other(e) })??;
@@ -244,7 +244,7 @@ pub fn mounts() -> Vec<PathBuf> {
 
 /// Like [`mounts`], with each entry of the kernel's mount table. Sends no request to a mount.
 pub fn mount_table() -> Vec<(PathBuf, Mounted)> {
-    mountinfo::of_kind(KIND)
+    mountinfo::of_kind(FS_TYPE)
 }
 
 /// Checks that a mount point can be used, and returns its absolute path. Removes an old Ebbtide
@@ -274,7 +274,7 @@ pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
         if !is_dead() {
             return Err(MountError::AlreadyMounted { path, kind, source_name });
         }
-        if kind != KIND {
+        if kind != FS_TYPE {
             return Err(MountError::DeadMount(path));
         }
         tracing::info!(path = %path.display(), "removing the mount of a process that died");
@@ -292,9 +292,9 @@ pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
 /// may be waiting for the cluster.
 fn is_stuck(path: &Path) -> bool {
     let ((answer, answered), own) = (std::sync::mpsc::channel(), path.to_owned());
-    find_supervisor(path).is_none() && has_dead_orphan() && {
+    find_supervisor(path).is_none() && has_dead_unsupervised_server() && {
         std::thread::spawn(move || answer.send(crate::MountStats::read(&own).is_ok()));
-        answered.recv_timeout(STUCK_AFTER).is_err()
+        answered.recv_timeout(STATS_REPLY_TIMEOUT).is_err()
     }
 }
 
@@ -303,8 +303,8 @@ fn is_stuck(path: &Path) -> bool {
 pub(crate) fn abort(place: &MountPlace) {
     let (path, number) = (place.path(), place.device.trim_start_matches("0:"));
     if std::fs::write(format!("/sys/fs/fuse/connections/{number}/abort"), "1").is_err()
-        && place.is_there()
-        && mountinfo::at(path).is_some_and(|mounted| mounted.kind == KIND)
+        && place.is_still_mounted()
+        && mountinfo::at(path).is_some_and(|mounted| mounted.kind == FS_TYPE)
     {
         // A forced unmount aborts the connection. The open directory keeps the mount in place, so
         // that programs get errors instead of writing to the local directory beneath it.
@@ -368,7 +368,7 @@ fn mount_directly(config: &MountConfig, path: &Path) -> io::Result<OwnedFd> {
     nix::mount::mount(
         Some(config.source.as_str()),
         path,
-        Some(KIND),
+        Some(FS_TYPE),
         flags(config.read_only),
         Some(options.as_str()),
     )?;
@@ -390,8 +390,8 @@ pub fn remount(path: &Path, read_only: bool) -> Result<(), MountError> {
 
 /// Unmounts the mount at `place`. Does nothing if its path no longer leads to this mount, so that
 /// another mount at that path is left alone.
-pub(crate) fn unmount_own(place: &MountPlace) -> Result<(), MountError> {
-    if place.is_there() { unmount(place.path()) } else { Ok(()) }
+pub(crate) fn unmount_if_still_mounted(place: &MountPlace) -> Result<(), MountError> {
+    if place.is_still_mounted() { unmount(place.path()) } else { Ok(()) }
 }
 
 /// Unmounts `path`. A mount in use is detached: it disappears from the tree at once, and ends when

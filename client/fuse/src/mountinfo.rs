@@ -40,7 +40,7 @@ impl MountPlace {
     }
 
     /// Whether the path still leads to the mount.
-    pub(crate) fn is_there(&self) -> bool {
+    pub(crate) fn is_still_mounted(&self) -> bool {
         at(self.path()).is_some_and(|mounted| mounted.device == self.device)
     }
 }
@@ -48,22 +48,22 @@ impl MountPlace {
 /// The topmost mount at exactly this (absolute) path.
 pub(crate) fn at(path: &Path) -> Option<Mounted> {
     let text = std::fs::read("/proc/self/mountinfo").ok()?;
-    find(&text, path.as_os_str().as_bytes())
+    find_topmost_mount(&text, path.as_os_str().as_bytes())
 }
 
 /// All mounts of the file system type `kind`, with their mount points.
 pub(crate) fn of_kind(kind: &str) -> Vec<(PathBuf, Mounted)> {
     let text = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
-    let mounts = all(&text).into_iter().filter(|(_, m)| m.kind == kind);
+    let mounts = parse_mounts(&text).into_iter().filter(|(_, m)| m.kind == kind);
     mounts.map(|(path, mounted)| (OsString::from_vec(path).into(), mounted)).collect()
 }
 
-fn find(text: &[u8], path: &[u8]) -> Option<Mounted> {
-    all(text).into_iter().rfind(|(point, _)| point == path).map(|(_, mounted)| mounted)
+fn find_topmost_mount(text: &[u8], path: &[u8]) -> Option<Mounted> {
+    parse_mounts(text).into_iter().rfind(|(point, _)| point == path).map(|(_, mounted)| mounted)
 }
 
 /// All mounts with their paths, later ones on top of earlier ones.
-fn all(text: &[u8]) -> Vec<(Vec<u8>, Mounted)> {
+fn parse_mounts(text: &[u8]) -> Vec<(Vec<u8>, Mounted)> {
     let mut found = Vec::new();
     for line in text.split(|b| *b == b'\n') {
         let fields: Vec<&[u8]> = line.split(|b| *b == b' ').collect();
@@ -118,9 +118,9 @@ mod tests {
         let text = b"22 1 8:1 / / rw - ext4 /dev/sda rw\n\
             40 22 0:35 / /mnt/a\\040b rw,nodev shared:1 - fuse.ebb ebb rw\n\
             41 40 0:36 / /mnt/a\\040b rw - tmpfs tmpfs rw\n";
-        let m = find(text, b"/mnt/a b").expect("there");
+        let m = find_topmost_mount(text, b"/mnt/a b").expect("there");
         assert_eq!((m.device.as_str(), m.kind.as_str()), ("0:36", "tmpfs"));
-        assert_eq!(find(text, b"/mnt"), None);
-        assert_eq!(find(b"garbage\n\n", b"/"), None);
+        assert_eq!(find_topmost_mount(text, b"/mnt"), None);
+        assert_eq!(find_topmost_mount(b"garbage\n\n", b"/"), None);
     }
 }

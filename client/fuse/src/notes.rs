@@ -40,11 +40,15 @@ pub(crate) enum MountRecord {
 pub(crate) struct Notes(pub(crate) Option<Arc<Journal>>);
 
 impl Notes {
-    /// Writes the record that `noted` builds to the journal. If `note` already holds a journal
-    /// entry, its content is replaced.
-    pub(crate) fn write(&self, note: &mut Option<Note>, noted: impl FnOnce() -> MountRecord) {
+    /// Writes the record that `mount_records` builds to the journal. If `note` already holds a
+    /// journal entry, its content is replaced.
+    pub(crate) fn write(
+        &self,
+        note: &mut Option<Note>,
+        mount_records: impl FnOnce() -> MountRecord,
+    ) {
         let Some(journal) = &self.0 else { return };
-        let bytes = codec::encode(&noted());
+        let bytes = codec::encode(&mount_records());
         match note {
             Some(note) => note.write(&bytes),
             None => *note = Some(journal.note(&bytes)),

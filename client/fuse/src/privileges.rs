@@ -4,17 +4,17 @@ use crate::shim::Shared;
 use ebb_client::{FileHandle, InodeId, Result};
 
 impl Shared {
-    /// Handles fallocate(2): grows the file to at least `end` bytes. With `ends_privileges`, first
-    /// clears the set-user-ID and set-group-ID bits.
+    /// Handles fallocate(2): grows the file to at least `end` bytes. With `clears_setid_bits`,
+    /// first clears the set-user-ID and set-group-ID bits.
     pub(crate) async fn extend(
         &self,
         inode: InodeId,
         handle: FileHandle,
         end: u64,
-        ends_privileges: bool,
+        clears_setid_bits: bool,
     ) -> Result<()> {
-        if ends_privileges && self.fs.has_privileges(handle)? {
-            self.fs.end_privileges(self.fs.getattr(inode).await?).await?;
+        if clears_setid_bits && self.fs.has_setid_bits(handle)? {
+            self.fs.clear_setid_bits(self.fs.getattr(inode).await?).await?;
             self.kernel.forget(inode);
         }
         self.fs.extend(handle, end).await

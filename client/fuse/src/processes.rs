@@ -23,7 +23,7 @@ pub(crate) fn has_died(pid: Pid) -> bool {
 
 /// Whether /proc shows a mount's server process that has died, still has a thread in the kernel,
 /// and has no supervisor.
-pub(crate) fn has_dead_orphan() -> bool {
+pub(crate) fn has_dead_unsupervised_server() -> bool {
     let field = |pid: &str, name: &str| {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
         status.lines().find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))

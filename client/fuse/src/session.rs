@@ -5,7 +5,7 @@
 //! metadata plane is taken over. Meanwhile they can be interrupted, and have the usual timeout.
 
 use crate::connection::{Connection, Reply};
-use crate::kernel::{Device, Operation, RESENT, Request};
+use crate::kernel::{Device, Operation, RESENT_BIT, Request};
 use crate::mount::MountConfig;
 use crate::notes::{MountRecord, Notes};
 use crate::shim::Shared;
@@ -20,16 +20,16 @@ use tokio::sync::{SetOnce, mpsc};
 
 /// If the kernel can't resend requests, the ids of the unanswered requests are written to the
 /// journal each time the request ids have grown by this much.
-const NOTE_EVERY: u64 = 1 << 14;
+const JOURNAL_REQUESTS_EVERY_IDS: u64 = 1 << 14;
 /// The environment variable with which tests make the mount behave as if the kernel couldn't resend
 /// requests.
-const NO_RESEND: &str = "EBB_FUSE_NO_RESEND";
+const NO_RESEND_ENV_VAR: &str = "EBB_FUSE_NO_RESEND";
 
 /// The mount's own journal records, as the previous server process has left them.
 #[derive(Default)]
 pub(crate) struct InheritedState {
     pub(crate) notes: Notes,
-    pub(crate) noted: Vec<(MountRecord, Note)>,
+    pub(crate) mount_records: Vec<(MountRecord, Note)>,
     /// Whether the journal has the previous process's session, and so tells which resent requests
     /// have already had their effects.
     pub(crate) has_session: bool,
@@ -38,9 +38,9 @@ pub(crate) struct InheritedState {
 /// A connection to the kernel that is being served.
 pub(crate) struct Session {
     server: Arc<Server>,
-    noted: Vec<(MountRecord, Note)>,
+    mount_records: Vec<(MountRecord, Note)>,
     /// Receives the result of each request-reading thread when that thread exits.
-    ends: mpsc::Receiver<io::Result<()>>,
+    thread_results: mpsc::Receiver<io::Result<()>>,
 }
 
 struct Server {
@@ -53,7 +53,7 @@ struct Server {
     can_resend: AtomicBool,
     /// The unique id of the kernel request at which the unanswered requests were last written to
     /// the journal.
-    noted_at: AtomicU64,
+    last_journaled_request_id: AtomicU64,
     requests: Mutex<Option<Note>>,
 }
 
@@ -65,11 +65,11 @@ impl Session {
         config: &MountConfig,
         state: InheritedState,
     ) -> io::Result<Self> {
-        let InheritedState { notes, mut noted, has_session } = state;
+        let InheritedState { notes, mut mount_records, has_session } = state;
         let device = Device::new(device);
-        let can_resend = std::env::var_os(NO_RESEND).is_none() && device.resend();
+        let can_resend = std::env::var_os(NO_RESEND_ENV_VAR).is_none() && device.resend();
         let requests =
-            noted.extract_if(.., |(n, _)| matches!(n, MountRecord::Requests { .. })).next();
+            mount_records.extract_if(.., |(n, _)| matches!(n, MountRecord::Requests { .. })).next();
         let (requests, note) = requests.unzip();
         if !can_resend && has_session {
             fail_unanswered(&device, requests);
@@ -82,10 +82,10 @@ impl Session {
             notes,
             has_session,
             can_resend: can_resend.into(),
-            noted_at: 0.into(),
+            last_journaled_request_id: 0.into(),
             requests: Mutex::new(note),
         });
-        tokio::spawn(Connection::interrupt_direct(Arc::downgrade(&server.connection)));
+        tokio::spawn(Connection::interrupt_direct_io(Arc::downgrade(&server.connection)));
         let device = &server.connection.device;
         device.set_waiting(false)?;
         match server.read_requests() {
@@ -93,20 +93,20 @@ impl Session {
             _ => device.set_waiting(true)?,
         }
         let threads = config.threads.clamp(1, 16);
-        let (end, ends) = mpsc::channel(threads);
+        let (end, thread_results) = mpsc::channel(threads);
         for _ in 0..threads {
             let (server, end) = (Arc::clone(&server), end.clone());
             let serve = move || drop(end.try_send(server.read_requests()));
             std::thread::Builder::new().name("ebb-fuse".to_owned()).spawn(serve)?;
         }
-        Ok(Self { server, noted, ends })
+        Ok(Self { server, mount_records, thread_results })
     }
 
     /// The unanswered system calls that the kernel has resent, because the mount's previous server
     /// process had read them.
     pub(crate) fn repeated(&self) -> Vec<Arc<SystemCall>> {
-        let all = self.server.connection.unanswered().into_iter();
-        all.filter(|(unique, _)| unique & RESENT != 0).map(|(_, call)| call).collect()
+        let all = self.server.connection.unanswered_calls().into_iter();
+        all.filter(|(unique, _)| unique & RESENT_BIT != 0).map(|(_, call)| call).collect()
     }
 
     /// Attaches the connected file system `fs`, so that waiting and new kernel requests are
@@ -114,15 +114,15 @@ impl Session {
     pub(crate) fn open(&mut self, fs: &FileSystem) {
         let Server { connection, config, runtime, notes, .. } = &*self.server;
         let shared = Shared::new(fs, connection, config, runtime, notes);
-        shared.inherit(std::mem::take(&mut self.noted));
+        shared.inherit(std::mem::take(&mut self.mount_records));
         let shared = Arc::new(shared);
-        shared.drop_old_pages();
+        shared.register_page_invalidation();
         let _ = self.server.shared.set(shared);
     }
 
     /// Returns when the file system is not mounted any more.
     pub(crate) async fn ended(&mut self) -> io::Result<()> {
-        self.ends.recv().await.unwrap_or(Ok(()))
+        self.thread_results.recv().await.unwrap_or(Ok(()))
     }
 }
 
@@ -135,7 +135,9 @@ fn fail_unanswered(device: &Device, requests: Option<MountRecord>) {
         Some(MountRecord::Requests { recent, unanswered }) => (recent, unanswered),
         _ => (0, Vec::new()),
     };
-    let near = (recent.saturating_sub(NOTE_EVERY).max(2)..recent + 2 * NOTE_EVERY).step_by(2);
+    let near = (recent.saturating_sub(JOURNAL_REQUESTS_EVERY_IDS).max(2)
+        ..recent + 2 * JOURNAL_REQUESTS_EVERY_IDS)
+        .step_by(2);
     let failed = near.chain(unanswered).filter(|n| device.reply(*n, Err(libc::EIO))).count();
     tracing::warn!(
         failed,
@@ -158,12 +160,14 @@ impl Server {
     fn receive(self: &Arc<Self>, bytes: &[u8], request: Request<'_>) {
         let device = &self.connection.device;
         if !self.can_resend.load(Relaxed) {
-            self.note_requests(request.unique & !1);
+            self.journal_unanswered_requests(request.unique & !1);
         }
         match &request.operation {
             Operation::Init(init) => {
-                self.can_resend
-                    .store(init.can_resend() && std::env::var_os(NO_RESEND).is_none(), Relaxed);
+                self.can_resend.store(
+                    init.can_resend() && std::env::var_os(NO_RESEND_ENV_VAR).is_none(),
+                    Relaxed,
+                );
                 let reply = init.reply(!self.config.local_locks);
                 if reply.is_none() {
                     tracing::error!(version = ?init.version, "this kernel's FUSE is too old: a mount needs Linux 4.20");
@@ -183,13 +187,19 @@ impl Server {
             // Without a journal, there is no telling whether the previous server process has
             // already carried out this resent change. So it fails instead of possibly being applied
             // twice.
-            operation if request.is_resent() && !self.has_session && operation.changes() => {
+            operation
+                if request.is_resent() && !self.has_session && operation.is_non_idempotent() =>
+            {
                 device.reply(request.unique, Err(libc::EIO));
             }
             operation => {
                 let reply = self.connection.begin(&request);
                 match self.shared.get() {
-                    Some(s) if !operation.file().is_some_and(|file| s.fs.is_orphan(file)) => {
+                    Some(s)
+                        if !operation
+                            .file()
+                            .is_some_and(|file| s.fs.is_unjournaled_open_file(file)) =>
+                    {
                         s.answer(request, reply);
                     }
                     _ => drop(
@@ -200,11 +210,12 @@ impl Server {
         }
     }
 
-    fn note_requests(&self, recent: u64) {
-        if recent >= self.noted_at.load(Relaxed) + NOTE_EVERY {
+    fn journal_unanswered_requests(&self, recent: u64) {
+        if recent >= self.last_journaled_request_id.load(Relaxed) + JOURNAL_REQUESTS_EVERY_IDS {
             let mut note = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
-            let recent = self.noted_at.fetch_max(recent, Relaxed).max(recent);
-            let unanswered = self.connection.unanswered().into_iter().map(|(unique, _)| unique);
+            let recent = self.last_journaled_request_id.fetch_max(recent, Relaxed).max(recent);
+            let unanswered =
+                self.connection.unanswered_calls().into_iter().map(|(unique, _)| unique);
             self.notes.write(&mut note, || MountRecord::Requests {
                 recent,
                 unanswered: unanswered.collect(),
@@ -236,9 +247,13 @@ impl Server {
         }
         drop(call);
         let shared = self.shared.wait().await;
-        if let Some(file) = request.operation.file().filter(|file| shared.fs.is_orphan(*file)) {
-            let _guard = shared.adopting.lock().await;
-            if let Err(e) = shared.fs.adopt(file, InodeId::of_number(request.node)).await {
+        if let Some(file) =
+            request.operation.file().filter(|file| shared.fs.is_unjournaled_open_file(*file))
+        {
+            let _guard = shared.orphan_reopen_lock.lock().await;
+            if let Err(e) =
+                shared.fs.reopen_unjournaled_file(file, InodeId::of_number(request.node)).await
+            {
                 return reply.fail("reopen", &e);
             }
         }

@@ -3,7 +3,7 @@
 use crate::connection::{Connection, Reply};
 use crate::directory::DirStream;
 use crate::kernel_cache::KernelCache;
-use crate::models::Models;
+use crate::models::ModelStreams;
 use crate::mount::MountConfig;
 use crate::nodes::Nodes;
 use crate::notes::{MountRecord, Notes};
@@ -26,11 +26,11 @@ type Streams = HashMap<u64, Arc<tokio::sync::Mutex<DirStream>>>;
 pub(crate) struct Shared {
     pub(crate) fs: FileSystem,
     pub(crate) versions: Versions,
-    pub(crate) models: Models,
+    pub(crate) models: ModelStreams,
     pub(crate) nodes: Arc<Nodes>,
     /// For each thread whose last open or truncate got ESTALE to force a new path look-up (R72):
     /// the inode of that call. The thread's retry on the same inode is allowed.
-    pub(crate) refused: Mutex<HashMap<u32, InodeId>>,
+    pub(crate) refused_inode_by_thread: Mutex<HashMap<u32, InodeId>>,
     streams: Mutex<Streams>,
     pub(crate) next_stream: AtomicU64,
     pub(crate) kernel: KernelCache,
@@ -38,7 +38,7 @@ pub(crate) struct Shared {
     pub(crate) notes: Notes,
     /// Held while a file that the previous server process had opened is opened again, so that only
     /// one such reopen runs at a time.
-    pub(crate) adopting: tokio::sync::Mutex<()>,
+    pub(crate) orphan_reopen_lock: tokio::sync::Mutex<()>,
     pub(crate) runtime: Handle,
 }
 
@@ -54,24 +54,24 @@ impl Shared {
         Self {
             fs: fs.clone(),
             versions: Versions::default(),
-            models: Models::default(),
-            refused: Mutex::default(),
+            models: ModelStreams::default(),
+            refused_inode_by_thread: Mutex::default(),
             streams: Mutex::default(),
             next_stream: AtomicU64::new(ebb_client::first_number()),
             kernel: KernelCache::new(fs, connection, &nodes),
             nodes,
             meter: Arc::clone(&config.meter),
             notes: notes.clone(),
-            adopting: tokio::sync::Mutex::default(),
+            orphan_reopen_lock: tokio::sync::Mutex::default(),
             runtime: runtime.clone(),
         }
     }
 
     /// Restores the directory nodes and the open directories from the journal records of the
     /// mount's previous server process.
-    pub(crate) fn inherit(&self, noted: Vec<(MountRecord, Note)>) {
-        for (noted, note) in noted {
-            match noted {
+    pub(crate) fn inherit(&self, mount_records: Vec<(MountRecord, Note)>) {
+        for (mount_records, note) in mount_records {
+            match mount_records {
                 MountRecord::Nodes(nodes) => self.nodes.inherit(&nodes, note),
                 MountRecord::Page { stream, first, names } => {
                     let inherited = DirStream::inherited(first, &names, note);

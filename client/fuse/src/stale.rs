@@ -11,7 +11,7 @@ use std::time::SystemTime;
 
 /// Maximum number of threads for which the mount remembers that their last open or truncate got
 /// ESTALE.
-const REFUSED_MAX: usize = 10_000;
+const REFUSED_THREADS_MAX: usize = 10_000;
 
 /// Whether the error means that the inode no longer exists.
 fn is_gone(e: &ClientError) -> bool {
@@ -21,7 +21,7 @@ fn is_gone(e: &ClientError) -> bool {
 impl Shared {
     /// Registers the callback that drops the kernel's cached pages of an open file when another
     /// client changes the file (R153).
-    pub(crate) fn drop_old_pages(self: &Arc<Self>) {
+    pub(crate) fn register_page_invalidation(self: &Arc<Self>) {
         // The callback holds only a weak reference: the file system outlives the mount, and must
         // not keep /dev/fuse open.
         let mount = Arc::downgrade(self);
@@ -29,7 +29,7 @@ impl Shared {
             let mount = mount.upgrade();
             Box::pin(async move {
                 let Some(mount) = mount else { return };
-                mount.models.stop(inode).await;
+                mount.models.stop_stream(inode).await;
                 if let Some((attr, last)) = end {
                     mount.store_last_byte(&attr, last).await;
                 }
@@ -51,7 +51,7 @@ impl Shared {
         let inode = InodeId::of_number(node);
         let is_again = self.was_refused(inode, thread);
         if (flags.write || flags.truncate) && !is_again {
-            self.check_named(inode, thread).await?;
+            self.refuse_if_unlinked(inode, thread).await?;
         }
         let file = match append && flags.write && !flags.truncate {
             true => self.fs.open_to_append(inode).await?,
@@ -60,14 +60,14 @@ impl Shared {
         if is_again || node == file_node(&file.attr) {
             return Ok(file);
         }
-        self.release_unless(false, inode, file.handle).await;
+        self.release_unless_taken(false, inode, file.handle).await;
         Err(self.refuse_once(inode, thread))
     }
 
     /// Handles truncate(2), which finds the file by its path, like an open.
     pub(crate) async fn truncate(&self, inode: InodeId, thread: u32, set: SetAttr) -> Result<Attr> {
         if !self.was_refused(inode, thread) {
-            self.check_named(inode, thread).await?;
+            self.refuse_if_unlinked(inode, thread).await?;
         }
         self.fs.setattr(inode, set).await
     }
@@ -75,7 +75,7 @@ impl Shared {
     /// Fails with ESTALE if the file has been unlinked, because data written to it would be lost
     /// (docs/change/PROTOCOL.md, R72). The kernel may have found the file by a cached name that
     /// another client has just removed.
-    async fn check_named(&self, inode: InodeId, thread: u32) -> Result<()> {
+    async fn refuse_if_unlinked(&self, inode: InodeId, thread: u32) -> Result<()> {
         match self.fs.getattr(inode).await?.nlink {
             0 => Err(self.refuse_once(inode, thread)),
             _ => Ok(()),
@@ -86,43 +86,43 @@ impl Shared {
     /// `thread` got this error. If the same thread then asks for the same inode again, it reaches
     /// the file through a descriptor (`/proc/self/fd`), and that call is allowed.
     fn refuse_once(&self, inode: InodeId, thread: u32) -> ClientError {
-        let mut refused = self.refused();
-        if refused.len() >= REFUSED_MAX {
-            refused.clear();
+        let mut refused_inode_by_thread = self.refused_inode_by_thread();
+        if refused_inode_by_thread.len() >= REFUSED_THREADS_MAX {
+            refused_inode_by_thread.clear();
         }
-        refused.insert(thread, inode);
+        refused_inode_by_thread.insert(thread, inode);
         ClientError::Stale
     }
 
     /// Whether the last open or truncate of `thread` got ESTALE for this inode, so that this call
     /// is the kernel's retry. Clears that record.
     fn was_refused(&self, inode: InodeId, thread: u32) -> bool {
-        self.refused().remove(&thread) == Some(inode)
+        self.refused_inode_by_thread().remove(&thread) == Some(inode)
     }
 
-    fn refused(&self) -> MutexGuard<'_, HashMap<u32, InodeId>> {
-        self.refused.lock().unwrap_or_else(PoisonError::into_inner)
+    fn refused_inode_by_thread(&self) -> MutexGuard<'_, HashMap<u32, InodeId>> {
+        self.refused_inode_by_thread.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// If the error `e` means that the directory `inode` was removed while a process has it open,
     /// returns the directory's last attributes. Returns `None` if the client has only lost access
     /// to the directory: it must not appear empty then, because a backup of it would be empty, too.
-    pub(crate) async fn removed(&self, inode: InodeId, e: &ClientError) -> Option<Attr> {
-        let last = self.nodes.removed(inode).filter(|_| is_gone(e))?;
-        self.fs.is_in_reach(inode, last.volume).await.ok()?.then_some(last)
+    pub(crate) async fn removed_dir_attr(&self, inode: InodeId, e: &ClientError) -> Option<Attr> {
+        let last = self.nodes.removed_dir_attr(inode).filter(|_| is_gone(e))?;
+        self.fs.is_stale_due_to_removal(inode, last.volume).await.ok()?.then_some(last)
     }
 
     /// Returns `found`, unless it is the error for a removed directory that a process still has
     /// open. Then returns that directory's last attributes, with `set` applied.
-    pub(crate) async fn or_removed(
+    pub(crate) async fn or_removed_dir_attr(
         &self,
         inode: InodeId,
         found: Result<Attr>,
         set: &SetAttr,
     ) -> Result<Attr> {
         match found {
-            Err(e) if let Some(mut last) = self.removed(inode, &e).await => {
-                change(&mut last, set);
+            Err(e) if let Some(mut last) = self.removed_dir_attr(inode, &e).await => {
+                apply_setattr(&mut last, set);
                 Ok(last)
             }
             found => found,
@@ -130,7 +130,7 @@ impl Shared {
     }
 }
 
-fn change(a: &mut Attr, set: &SetAttr) {
+fn apply_setattr(a: &mut Attr, set: &SetAttr) {
     if *set == SetAttr::default() {
         return;
     }

@@ -11,56 +11,56 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Maximum number of files whose cached versions are recorded. When it is reached, all records are
 /// dropped, which costs a few cache misses.
-const FILES_MAX: usize = 100_000;
+const RECORDED_FILES_MAX: usize = 100_000;
 /// Maximum number of recorded opens of one file that are waiting for their first read. Beyond it
 /// the oldest open is dropped, and its reads no longer confirm that the old pages are gone.
-const OPENS_MAX: usize = 16;
+const RECORDED_OPENS_PER_FILE_MAX: usize = 16;
 
 /// Identifies a version of a file's bytes by lineage, etag and ctime: equal keys mean equal bytes.
 /// Each commit, truncate and change by another tool changes the etag or the lineage. The ctime is
 /// included because it changes earlier: a commit may report a write before that write's bytes.
-type Key = (u64, Etag, Time);
+type VersionKey = (u64, Etag, Time);
 
-fn key(a: &Attr) -> Key {
+fn key(a: &Attr) -> VersionKey {
     (a.lineage.0, a.etag, a.ctime)
 }
 
 #[derive(Default)]
-struct Entry {
+struct KernelVersions {
     /// The version of the attributes that the kernel got last.
-    sent_attrs: Option<Key>,
+    sent_attrs_version: Option<VersionKey>,
     /// The file version that the kernel's cached pages belong to. `None` if that is unknown, for
     /// example after a write by this client.
-    pages: Option<Key>,
+    pages_version: Option<VersionKey>,
     /// The file version that the cached pages will have once the kernel has dropped the old pages,
     /// and the opens that make the kernel drop them. The kernel does that only after the reply to
     /// such an open. Until then, no other open may tell the kernel to keep its pages.
-    next_pages: Option<(Key, Vec<FileHandle>)>,
+    pending_pages_version: Option<(VersionKey, Vec<FileHandle>)>,
 }
 
 /// Whether the kernel's cached pages and attributes of a file are still valid when the file is
 /// opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct AtOpen {
+pub(crate) struct CacheValidityAtOpen {
     /// The kernel's pages are still valid.
     pub(crate) keep_cache: bool,
     /// The kernel's attributes are old.
-    pub(crate) attributes_old: bool,
+    pub(crate) are_attrs_outdated: bool,
 }
 
 #[derive(Default)]
 pub(crate) struct Versions {
-    entries: Mutex<HashMap<InodeId, Entry>>,
+    entries: Mutex<HashMap<InodeId, KernelVersions>>,
 }
 
 impl Versions {
-    fn entries(&self) -> MutexGuard<'_, HashMap<InodeId, Entry>> {
+    fn entries(&self) -> MutexGuard<'_, HashMap<InodeId, KernelVersions>> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn with<T>(&self, inode: InodeId, f: impl FnOnce(&mut Entry) -> T) -> T {
+    fn with<T>(&self, inode: InodeId, f: impl FnOnce(&mut KernelVersions) -> T) -> T {
         let mut entries = self.entries();
-        if entries.len() >= FILES_MAX && !entries.contains_key(&inode) {
+        if entries.len() >= RECORDED_FILES_MAX && !entries.contains_key(&inode) {
             entries.clear();
         }
         f(entries.entry(inode).or_default())
@@ -68,50 +68,60 @@ impl Versions {
 
     /// Records the version of attributes that the kernel gets.
     pub(crate) fn record(&self, a: &Attr) {
-        self.with(a.inode, |e| e.sent_attrs = Some(key(a)));
+        self.with(a.inode, |e| e.sent_attrs_version = Some(key(a)));
     }
 
     /// Records a write of this client. The kernel's pages then match no known version.
-    pub(crate) fn written(&self, inode: InodeId) {
-        self.with(inode, |e| (e.pages, e.next_pages) = (None, None));
+    pub(crate) fn record_write(&self, inode: InodeId) {
+        self.with(inode, |e| (e.pages_version, e.pending_pages_version) = (None, None));
     }
 
     /// Records an open of a file with the attributes `a`, and returns whether the kernel's caches
     /// of the file are still valid. For a new file lock, `file` is `None`, and the caller drops the
     /// pages itself.
-    pub(crate) fn opened(&self, a: &Attr, file: Option<FileHandle>, write: bool) -> AtOpen {
+    pub(crate) fn opened(
+        &self,
+        a: &Attr,
+        file: Option<FileHandle>,
+        write: bool,
+    ) -> CacheValidityAtOpen {
         self.with(a.inode, |e| {
             let now = key(a);
-            let keep_cache = e.pages == Some(now);
-            let attributes_old = e.sent_attrs.is_some_and(|sent_attrs| sent_attrs != now);
-            e.pages.take_if(|_| write || !keep_cache);
-            e.next_pages.take_if(|(next, _)| write || *next != now);
+            let keep_cache = e.pages_version == Some(now);
+            let are_attrs_outdated =
+                e.sent_attrs_version.is_some_and(|sent_attrs_version| sent_attrs_version != now);
+            e.pages_version.take_if(|_| write || !keep_cache);
+            e.pending_pages_version.take_if(|(next, _)| write || *next != now);
             if !write && !keep_cache {
-                let (_, opens) = e.next_pages.get_or_insert((now, Vec::new()));
+                let (_, opens) = e.pending_pages_version.get_or_insert((now, Vec::new()));
                 opens.extend(file);
-                opens.drain(..opens.len().saturating_sub(OPENS_MAX));
+                opens.drain(..opens.len().saturating_sub(RECORDED_OPENS_PER_FILE_MAX));
             }
-            AtOpen { keep_cache, attributes_old }
+            CacheValidityAtOpen { keep_cache, are_attrs_outdated }
         })
     }
 
     /// Records a read through the handle `file`. A read proves that the kernel has completed that
     /// handle's open, and so has dropped the outdated pages.
     pub(crate) fn read(&self, inode: InodeId, file: FileHandle) {
-        self.old_pages_are_gone(inode, |(_, opens)| opens.contains(&file));
+        self.confirm_pending_pages_version(inode, |(_, opens)| opens.contains(&file));
     }
 
     /// Records that the kernel has dropped a file's outdated pages after a file lock, at which the
     /// file had the attributes `a`.
-    pub(crate) fn dropped(&self, a: &Attr) {
-        self.old_pages_are_gone(a.inode, |(next, _)| *next == key(a));
+    pub(crate) fn record_pages_dropped(&self, a: &Attr) {
+        self.confirm_pending_pages_version(a.inode, |(next, _)| *next == key(a));
     }
 
-    fn old_pages_are_gone(&self, inode: InodeId, is_so: impl Fn(&(Key, Vec<FileHandle>)) -> bool) {
+    fn confirm_pending_pages_version(
+        &self,
+        inode: InodeId,
+        is_so: impl Fn(&(VersionKey, Vec<FileHandle>)) -> bool,
+    ) {
         if let Some(e) = self.entries().get_mut(&inode)
-            && let Some((next, _)) = e.next_pages.take_if(|next| is_so(next))
+            && let Some((next, _)) = e.pending_pages_version.take_if(|next| is_so(next))
         {
-            e.pages = Some(next);
+            e.pages_version = Some(next);
         }
     }
 
@@ -144,19 +154,19 @@ mod tests {
         read(3);
         assert!(keeps(2, 5, true));
         assert!(!keeps(2, 6, false), "was open for writing here");
-        k.written(InodeId(5));
+        k.record_write(InodeId(5));
         read(6);
         assert!(!keeps(2, 7, false), "written here");
-        k.dropped(&file(10, 2));
+        k.record_pages_dropped(&file(10, 2));
         assert!(keeps(2, 8, false));
     }
 
     #[test]
     fn old_attributes_are_noticed() {
         let k = Versions::default();
-        assert!(!k.opened(&file(10, 1), None, false).attributes_old, "the kernel has none");
+        assert!(!k.opened(&file(10, 1), None, false).are_attrs_outdated, "the kernel has none");
         k.record(&file(10, 1));
-        assert!(!k.opened(&file(10, 1), None, false).attributes_old);
-        assert!(k.opened(&file(20, 2), None, false).attributes_old);
+        assert!(!k.opened(&file(10, 1), None, false).are_attrs_outdated);
+        assert!(k.opened(&file(20, 2), None, false).are_attrs_outdated);
     }
 }

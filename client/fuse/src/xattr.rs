@@ -10,7 +10,7 @@ use ebb_client::{HEADERS, InodeId, Result, XattrMode};
 use std::sync::Arc;
 
 /// Converts the flags of setxattr(2).
-fn mode(flags: i32) -> Option<XattrMode> {
+fn xattr_mode_of_flags(flags: i32) -> Option<XattrMode> {
     match flags {
         0 => Some(XattrMode::Any),
         libc::XATTR_CREATE => Some(XattrMode::Create),
@@ -21,7 +21,7 @@ fn mode(flags: i32) -> Option<XattrMode> {
 
 /// Replies to getxattr or listxattr: with `bytes`, or only with their length if the caller's buffer
 /// `size` is 0. ERANGE if they don't fit.
-fn answer(what: &str, bytes: Result<Vec<u8>>, size: u32, reply: Reply) {
+fn reply_with_value_or_size(what: &str, bytes: Result<Vec<u8>>, size: u32, reply: Reply) {
     match bytes {
         Ok(bytes) if size == 0 => drop(reply.ok(&Body::size(bytes.len() as u32))),
         Ok(bytes) if bytes.len() > size as usize => reply.error(libc::ERANGE),
@@ -38,12 +38,14 @@ impl Shared {
         flags: i32,
         reply: Reply,
     ) {
-        let Some(how) = mode(flags) else { return reply.error(libc::EINVAL) };
+        let Some(how) = xattr_mode_of_flags(flags) else { return reply.error(libc::EINVAL) };
         let (name, value) = (name.to_vec(), value.to_vec());
         self.start(Call::Setxattr, reply, async move |s, reply| {
             let changed = s.fs.set_xattr(inode, &name, &value, how).await;
             match changed {
-                Err(e) if s.removed(inode, &e).await.is_some() => reply.error(libc::ENOENT),
+                Err(e) if s.removed_dir_attr(inode, &e).await.is_some() => {
+                    reply.error(libc::ENOENT)
+                }
                 changed => reply.done("setxattr", changed.map(drop)),
             }
         });
@@ -54,7 +56,9 @@ impl Shared {
         self.start(Call::Removexattr, reply, async move |s, reply| {
             let changed = s.fs.remove_xattr(inode, &name).await;
             match changed {
-                Err(e) if s.removed(inode, &e).await.is_some() => reply.error(libc::ENOENT),
+                Err(e) if s.removed_dir_attr(inode, &e).await.is_some() => {
+                    reply.error(libc::ENOENT)
+                }
                 changed => reply.done("removexattr", changed.map(drop)),
             }
         });
@@ -69,16 +73,18 @@ impl Shared {
     ) {
         if name == stats::XATTR.as_bytes() {
             let text = serde_json::to_vec(&self.meter.stats(&self.fs));
-            return answer("getxattr", Ok(text.unwrap_or_default()), size, reply);
+            return reply_with_value_or_size("getxattr", Ok(text.unwrap_or_default()), size, reply);
         } else if name == stats::DELEGATED_XATTR.as_bytes() {
             let digit = if self.fs.is_delegated(inode) { b"1" } else { b"0" };
-            return answer("getxattr", Ok(digit.to_vec()), size, reply);
+            return reply_with_value_or_size("getxattr", Ok(digit.to_vec()), size, reply);
         }
         let name = name.to_vec();
         self.start(Call::Getxattr, reply, async move |s, reply| {
             match s.fs.xattr(inode, &name).await {
-                Err(e) if s.removed(inode, &e).await.is_some() => reply.error(libc::ENODATA),
-                value => answer("getxattr", value, size, reply),
+                Err(e) if s.removed_dir_attr(inode, &e).await.is_some() => {
+                    reply.error(libc::ENODATA)
+                }
+                value => reply_with_value_or_size("getxattr", value, size, reply),
             }
         });
     }
@@ -100,10 +106,10 @@ impl Shared {
                 names.flat_map(|name| [name, vec![0]].concat()).collect()
             });
             match names {
-                Err(e) if s.removed(inode, &e).await.is_some() => {
-                    answer("listxattr", Ok(Vec::new()), size, reply)
+                Err(e) if s.removed_dir_attr(inode, &e).await.is_some() => {
+                    reply_with_value_or_size("listxattr", Ok(Vec::new()), size, reply)
                 }
-                names => answer("listxattr", names, size, reply),
+                names => reply_with_value_or_size("listxattr", names, size, reply),
             }
         });
     }
@@ -115,8 +121,8 @@ mod tests {
 
     #[test]
     fn create_and_replace_exclude_each_other() {
-        assert_eq!(mode(0), Some(XattrMode::Any));
-        assert_eq!(mode(libc::XATTR_CREATE), Some(XattrMode::Create));
-        assert_eq!(mode(libc::XATTR_CREATE | libc::XATTR_REPLACE), None);
+        assert_eq!(xattr_mode_of_flags(0), Some(XattrMode::Any));
+        assert_eq!(xattr_mode_of_flags(libc::XATTR_CREATE), Some(XattrMode::Create));
+        assert_eq!(xattr_mode_of_flags(libc::XATTR_CREATE | libc::XATTR_REPLACE), None);
     }
 }

@@ -47,11 +47,11 @@ use object_store::{
 use std::ops::Range;
 use std::sync::Arc;
 
-const STORE: &str = "Ebbtide";
+const STORE_NAME: &str = "Ebbtide";
 /// Maximum number of bytes in one item of the stream that a get returns.
-const PIECE: u64 = 4 << 20;
+const STREAM_ITEM_BYTES: u64 = 4 << 20;
 /// Maximum number of deletes that run at the same time.
-const CONCURRENCY: usize = 16;
+const CONCURRENT_DELETES_MAX: usize = 16;
 
 /// An [`ObjectStore`] whose objects are the files of an Ebbtide cluster.
 #[derive(Clone, Debug)]
@@ -61,7 +61,7 @@ pub struct EbbtideStore {
 
 impl std::fmt::Display for EbbtideStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(STORE)
+        f.write_str(STORE_NAME)
     }
 }
 
@@ -75,13 +75,17 @@ impl EbbtideStore {
 
     /// Runs `call`, which creates the object at `location`. If a directory without any files is in
     /// the way, removes that directory, and runs `call` again.
-    async fn making<T, F>(&self, location: &Path, call: impl Fn() -> F) -> ebbtide::Result<T>
+    async fn retry_over_empty_dirs<T, F>(
+        &self,
+        location: &Path,
+        call: impl Fn() -> F,
+    ) -> ebbtide::Result<T>
     where
         F: Future<Output = ebbtide::Result<T>>,
     {
         match call().await {
             Err(e) if matches!(e.kind(), ErrorKind::IsDirectory | ErrorKind::AlreadyExists) => {
-                let was_cleared = self.clear(location).await?;
+                let was_cleared = self.remove_empty_dirs(location).await?;
                 // After `IsDirectory` the call is repeated even if nothing was removed here,
                 // because another put may have removed the directory meanwhile.
                 if was_cleared || e.kind() == ErrorKind::IsDirectory {
@@ -96,7 +100,7 @@ impl EbbtideStore {
 
     /// Removes the directory tree at `location`, provided that it contains no files. Returns
     /// whether the name is free now.
-    async fn clear(&self, location: &Path) -> ebbtide::Result<bool> {
+    async fn remove_empty_dirs(&self, location: &Path) -> ebbtide::Result<bool> {
         let removed = async {
             let mut dirs = vec![location.to_string()];
             let mut below = std::pin::pin!(self.client.walk(location.as_ref()));
@@ -126,26 +130,28 @@ impl EbbtideStore {
 
     /// Converts the error of a copy or a rename, and decides whether it is about the source or the
     /// target path.
-    async fn on_either(&self, from: &Path, to: &Path, e: ebbtide::Error) -> Error {
+    async fn copy_or_rename_error(&self, from: &Path, to: &Path, e: ebbtide::Error) -> Error {
         match self.client.stat(from.as_ref()).await {
-            Ok(meta) if meta.kind == Kind::File && e.kind() != ErrorKind::NotFound => on_put(to)(e),
-            _ => on(from)(e),
+            Ok(meta) if meta.kind == Kind::File && e.kind() != ErrorKind::NotFound => {
+                put_error_at(to)(e)
+            }
+            _ => error_at(from)(e),
         }
     }
 }
 
-/// Converts the error of a put, like [`on`]. But a file or directory that blocks the object's path
-/// gives `Error::Generic`, not `Error::NotFound`.
-fn on_put(location: &Path) -> impl Fn(ebbtide::Error) -> Error + '_ {
+/// Converts the error of a put, like [`error_at`]. But a file or directory that blocks the object's
+/// path gives `Error::Generic`, not `Error::NotFound`.
+fn put_error_at(location: &Path) -> impl Fn(ebbtide::Error) -> Error + '_ {
     move |e| match e.kind() {
         ErrorKind::IsDirectory | ErrorKind::NotDirectory => {
-            Error::Generic { store: STORE, source: Box::new(e) }
+            Error::Generic { store: STORE_NAME, source: Box::new(e) }
         }
-        _ => on(location)(e),
+        _ => error_at(location)(e),
     }
 }
 
-fn on(location: &Path) -> impl Fn(ebbtide::Error) -> Error + '_ {
+fn error_at(location: &Path) -> impl Fn(ebbtide::Error) -> Error + '_ {
     move |e| {
         let (path, kind, source) = (location.to_string(), e.kind(), Box::new(e));
         match kind {
@@ -156,13 +162,13 @@ fn on(location: &Path) -> impl Fn(ebbtide::Error) -> Error + '_ {
             }
             ErrorKind::AlreadyExists => Error::AlreadyExists { path, source },
             ErrorKind::Changed => Error::Precondition { path, source },
-            _ => Error::Generic { store: STORE, source },
+            _ => Error::Generic { store: STORE_NAME, source },
         }
     }
 }
 
 fn not_implemented(operation: &str) -> Error {
-    Error::NotImplemented { operation: operation.into(), implementer: STORE.into() }
+    Error::NotImplemented { operation: operation.into(), implementer: STORE_NAME.into() }
 }
 
 fn object(meta: Meta) -> Result<ObjectMeta> {
@@ -180,7 +186,7 @@ fn put_result(meta: &Meta) -> PutResult {
     PutResult { e_tag, version: None, extensions: Extensions::default() }
 }
 
-fn check_plain(attributes: &Attributes) -> Result<()> {
+fn reject_attributes(attributes: &Attributes) -> Result<()> {
     match attributes.is_empty() {
         true => Ok(()),
         false => Err(not_implemented("a put with attributes")),
@@ -188,7 +194,7 @@ fn check_plain(attributes: &Attributes) -> Result<()> {
 }
 
 /// The options for each put. With `sync`, an object's name is durable when its put returns.
-const SYNC: Put = Put { if_absent: false, if_version: None, sync: true };
+const DURABLE_PUT: Put = Put { if_absent: false, if_version: None, sync: true };
 
 #[async_trait]
 impl ObjectStore for EbbtideStore {
@@ -198,10 +204,10 @@ impl ObjectStore for EbbtideStore {
         payload: PutPayload,
         options: PutOptions,
     ) -> Result<PutResult> {
-        check_plain(&options.attributes)?;
+        reject_attributes(&options.attributes)?;
         let how = match &options.mode {
-            PutMode::Overwrite => SYNC,
-            PutMode::Create => Put { if_absent: true, ..SYNC },
+            PutMode::Overwrite => DURABLE_PUT,
+            PutMode::Create => Put { if_absent: true, ..DURABLE_PUT },
             PutMode::Update(version) => {
                 let version = version.e_tag.as_deref().map(str::parse).transpose();
                 // An etag that is not one of ours can't match the file's version.
@@ -209,17 +215,21 @@ impl ObjectStore for EbbtideStore {
                 let path = location.to_string();
                 let version = version.ok().flatten();
                 let version = version.ok_or(Error::Precondition { path, source: source.into() })?;
-                Put { if_version: Some(version), ..SYNC }
+                Put { if_version: Some(version), ..DURABLE_PUT }
             }
         };
         let (client, data) = (&self.client, Bytes::from(payload));
-        match self.making(location, || client.put_with(location.as_ref(), data.clone(), how)).await
+        match self
+            .retry_over_empty_dirs(location, || {
+                client.put_with(location.as_ref(), data.clone(), how)
+            })
+            .await
         {
             Ok(meta) => Ok(put_result(&meta)),
             Err(e) if how.if_version.is_some() && e.kind() == ErrorKind::NotFound => {
                 Err(Error::Precondition { path: location.to_string(), source: Box::new(e) })
             }
-            Err(e) => Err(on_put(location)(e)),
+            Err(e) => Err(put_error_at(location)(e)),
         }
     }
 
@@ -228,10 +238,10 @@ impl ObjectStore for EbbtideStore {
         location: &Path,
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
-        check_plain(&options.attributes)?;
-        self.clear(location).await.map_err(on_put(location))?;
-        let writer = self.client.writer_with(location.as_ref(), SYNC).await;
-        let writer = Some(Arc::new(writer.map_err(on_put(location))?));
+        reject_attributes(&options.attributes)?;
+        self.remove_empty_dirs(location).await.map_err(put_error_at(location))?;
+        let writer = self.client.writer_with(location.as_ref(), DURABLE_PUT).await;
+        let writer = Some(Arc::new(writer.map_err(put_error_at(location))?));
         Ok(Box::new(Upload { location: location.clone(), writer, length: 0 }))
     }
 
@@ -239,9 +249,9 @@ impl ObjectStore for EbbtideStore {
         if options.version.is_some() {
             return Err(not_implemented("an object's older version"));
         }
-        let on = on(location);
+        let error_at = error_at(location);
         if options.head {
-            let meta = self.client.stat(location.as_ref()).await.map_err(&on)?;
+            let meta = self.client.stat(location.as_ref()).await.map_err(&error_at)?;
             if meta.kind != Kind::File {
                 let source = "a directory is not an object".into();
                 return Err(Error::NotFound { path: location.to_string(), source });
@@ -250,13 +260,13 @@ impl ObjectStore for EbbtideStore {
             options.check_preconditions(&meta)?;
             return Ok(result(meta, 0..0, stream::empty().boxed()));
         }
-        let reader = self.client.reader(location.as_ref()).await.map_err(&on)?;
+        let reader = self.client.reader(location.as_ref()).await.map_err(&error_at)?;
         let meta = object(reader.meta().clone())?;
         options.check_preconditions(&meta)?;
         let range = match &options.range {
             Some(range) => range
                 .as_range(meta.size)
-                .map_err(|e| Error::Generic { store: STORE, source: Box::new(e) })?,
+                .map_err(|e| Error::Generic { store: STORE_NAME, source: Box::new(e) })?,
             None => 0..meta.size,
         };
         let state = (reader, range.clone(), location.clone());
@@ -264,11 +274,11 @@ impl ObjectStore for EbbtideStore {
             if left.is_empty() {
                 return Ok(None);
             }
-            let end = left.end.min(left.start + PIECE);
-            let piece = reader.read_at(left.start..end).await.map_err(self::on(&location))?;
+            let end = left.end.min(left.start + STREAM_ITEM_BYTES);
+            let piece = reader.read_at(left.start..end).await.map_err(self::error_at(&location))?;
             if piece.is_empty() {
                 let source = format!("{location} became shorter while it was read").into();
-                return Err(Error::Generic { store: STORE, source });
+                return Err(Error::Generic { store: STORE_NAME, source });
             }
             let left = left.start + piece.len() as u64..left.end;
             Ok(Some((piece, (reader, left, location))))
@@ -277,7 +287,7 @@ impl ObjectStore for EbbtideStore {
     }
 
     async fn get_ranges(&self, location: &Path, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
-        self.client.get_ranges(location.as_ref(), ranges).await.map_err(on(location))
+        self.client.get_ranges(location.as_ref(), ranges).await.map_err(error_at(location))
     }
 
     fn delete_stream(
@@ -289,11 +299,11 @@ impl ObjectStore for EbbtideStore {
             let client = client.clone();
             async move {
                 let location = location?;
-                client.delete(location.as_ref()).await.map_err(on(&location))?;
+                client.delete(location.as_ref()).await.map_err(error_at(&location))?;
                 Ok(location)
             }
         });
-        deletes.buffered(CONCURRENCY).boxed()
+        deletes.buffered(CONCURRENT_DELETES_MAX).boxed()
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
@@ -301,15 +311,16 @@ impl ObjectStore for EbbtideStore {
         let all = self.client.walk(prefix.as_ref());
         let objects =
             all.try_filter_map(async |meta| Ok(Some(meta).filter(|m| m.kind == Kind::File)));
-        let objects = objects.map(move |meta| meta.map_err(on(&prefix)).and_then(object));
-        existing(objects.boxed())
+        let objects = objects.map(move |meta| meta.map_err(error_at(&prefix)).and_then(object));
+        empty_if_not_found(objects.boxed())
     }
 
     async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
         let prefix = prefix.cloned().unwrap_or_default();
         let entries = self.client.list(prefix.as_ref());
         let (mut common_prefixes, mut objects) = (Vec::new(), Vec::new());
-        let mut entries = existing(entries.map(move |entry| entry.map_err(on(&prefix))).boxed());
+        let mut entries =
+            empty_if_not_found(entries.map(move |entry| entry.map_err(error_at(&prefix))).boxed());
         while let Some(meta) = entries.try_next().await? {
             match meta.kind {
                 Kind::Directory => common_prefixes.push(Path::parse(&meta.path)?),
@@ -321,19 +332,22 @@ impl ObjectStore for EbbtideStore {
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        let how = Put { if_absent: options.mode == CopyMode::Create, ..SYNC };
-        match self.making(to, || self.client.copy(from.as_ref(), to.as_ref(), how)).await {
+        let how = Put { if_absent: options.mode == CopyMode::Create, ..DURABLE_PUT };
+        match self
+            .retry_over_empty_dirs(to, || self.client.copy(from.as_ref(), to.as_ref(), how))
+            .await
+        {
             Ok(_) => Ok(()),
-            Err(e) => Err(self.on_either(from, to, e).await),
+            Err(e) => Err(self.copy_or_rename_error(from, to, e).await),
         }
     }
 
     async fn rename_opts(&self, from: &Path, to: &Path, options: RenameOptions) -> Result<()> {
         let if_absent = options.target_mode == RenameTargetMode::Create;
         let rename = || self.client.rename_with(from.as_ref(), to.as_ref(), if_absent);
-        match self.making(to, rename).await {
+        match self.retry_over_empty_dirs(to, rename).await {
             Ok(()) => Ok(()),
-            Err(e) => Err(self.on_either(from, to, e).await),
+            Err(e) => Err(self.copy_or_rename_error(from, to, e).await),
         }
     }
 }
@@ -353,7 +367,7 @@ fn result(
 }
 
 /// Drops `NotFound` errors from a listing, so that a missing directory is listed as empty.
-fn existing<T: Send + 'static>(
+fn empty_if_not_found<T: Send + 'static>(
     items: BoxStream<'static, Result<T>>,
 ) -> BoxStream<'static, Result<T>> {
     items.filter(|item| std::future::ready(!matches!(item, Err(Error::NotFound { .. })))).boxed()
@@ -369,10 +383,10 @@ struct Upload {
 }
 
 impl Upload {
-    fn ended(&self) -> Error {
+    fn upload_ended_error(&self) -> Error {
         let source =
             format!("the upload of {} has ended, or a part is still written", self.location);
-        Error::Generic { store: STORE, source: source.into() }
+        Error::Generic { store: STORE_NAME, source: source.into() }
     }
 }
 
@@ -381,11 +395,11 @@ impl MultipartUpload for Upload {
     fn put_part(&mut self, data: PutPayload) -> UploadPart {
         let (writer, location, mut at) = (self.writer.clone(), self.location.clone(), self.length);
         self.length += data.content_length() as u64;
-        let ended = self.ended();
+        let upload_ended_error = self.upload_ended_error();
         Box::pin(async move {
-            let writer = writer.ok_or(ended)?;
+            let writer = writer.ok_or(upload_ended_error)?;
             for piece in data {
-                writer.write_at(at, &piece).await.map_err(on(&location))?;
+                writer.write_at(at, &piece).await.map_err(error_at(&location))?;
                 at += piece.len() as u64;
             }
             Ok(())
@@ -394,8 +408,8 @@ impl MultipartUpload for Upload {
 
     async fn complete(&mut self) -> Result<PutResult> {
         let writer = self.writer.take().and_then(Arc::into_inner);
-        let writer = writer.ok_or_else(|| self.ended())?;
-        writer.finish().await.map(|meta| put_result(&meta)).map_err(on_put(&self.location))
+        let writer = writer.ok_or_else(|| self.upload_ended_error())?;
+        writer.finish().await.map(|meta| put_result(&meta)).map_err(put_error_at(&self.location))
     }
 
     async fn abort(&mut self) -> Result<()> {

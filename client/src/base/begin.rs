@@ -16,38 +16,38 @@ enum PollState {
     /// The calling thread is polling the work.
     Polling,
     /// The work's waker was called while the calling thread was still polling the work.
-    Woken,
+    WokenDuringPoll,
     /// The work has returned `Pending`, and is stored here until its waker is called.
     Parked(Work),
     /// The work has finished, or was spawned as a task of the runtime, which has its own wakers.
-    Gone,
+    DoneOrSpawned,
 }
 
 /// The waker that [`begin`] uses for the first poll of the work. The waker owns the work while the
 /// work is parked.
-struct FirstPoll {
+struct FirstPollWaker {
     runtime: Handle,
     state: Mutex<PollState>,
 }
 
-impl FirstPoll {
+impl FirstPollWaker {
     /// Replaces the poll state by the result of `to`, and returns the previous state.
-    fn change(&self, to: impl FnOnce(&PollState) -> PollState) -> PollState {
+    fn replace_state(&self, to: impl FnOnce(&PollState) -> PollState) -> PollState {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let next = to(&state);
         std::mem::replace(&mut state, next)
     }
 }
 
-impl Wake for FirstPoll {
+impl Wake for FirstPollWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        let was = self.change(|state| match state {
-            PollState::Polling | PollState::Woken => PollState::Woken,
-            PollState::Parked(_) | PollState::Gone => PollState::Gone,
+        let was = self.replace_state(|state| match state {
+            PollState::Polling | PollState::WokenDuringPoll => PollState::WokenDuringPoll,
+            PollState::Parked(_) | PollState::DoneOrSpawned => PollState::DoneOrSpawned,
         });
         if let PollState::Parked(work) = was {
             // The runtime polls the new task at once, which registers the task's own waker in place
@@ -62,17 +62,19 @@ impl Wake for FirstPoll {
 pub fn begin(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
     let _entered = runtime.enter();
     let mut work: Work = Box::pin(work);
-    let begun =
-        Arc::new(FirstPoll { runtime: runtime.clone(), state: Mutex::new(PollState::Polling) });
+    let begun = Arc::new(FirstPollWaker {
+        runtime: runtime.clone(),
+        state: Mutex::new(PollState::Polling),
+    });
     let waker = Waker::from(Arc::clone(&begun));
     if let Poll::Ready(()) = work.as_mut().poll(&mut Context::from_waker(&waker)) {
-        begun.change(|_| PollState::Gone);
+        begun.replace_state(|_| PollState::DoneOrSpawned);
         return;
     }
     let mut work = Some(work);
-    begun.change(|state| match state {
-        PollState::Polling => work.take().map_or(PollState::Gone, PollState::Parked),
-        _ => PollState::Gone,
+    begun.replace_state(|state| match state {
+        PollState::Polling => work.take().map_or(PollState::DoneOrSpawned, PollState::Parked),
+        _ => PollState::DoneOrSpawned,
     });
     if let Some(work) = work {
         runtime.spawn(work);

@@ -5,29 +5,29 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Notify;
 
 #[derive(Debug)]
-pub(crate) struct Budget {
-    limit: usize,
-    used: AtomicUsize,
-    returned: Notify,
+pub(crate) struct MemoryBudget {
+    limit_bytes: usize,
+    used_bytes: AtomicUsize,
+    bytes_returned: Notify,
 }
 
-impl Budget {
-    pub(crate) fn new(limit: usize) -> Self {
-        Self { limit, used: AtomicUsize::new(0), returned: Notify::new() }
+impl MemoryBudget {
+    pub(crate) fn new(limit_bytes: usize) -> Self {
+        Self { limit_bytes, used_bytes: AtomicUsize::new(0), bytes_returned: Notify::new() }
     }
 
     /// Whether `bytes` more are within the limit. A request larger than the whole budget fits while
     /// the budget is unused, so that no setting can block a caller for ever.
-    fn fits(&self, used: usize, bytes: usize) -> bool {
-        used == 0 || used.saturating_add(bytes) <= self.limit
+    fn fits(&self, used_bytes: usize, bytes: usize) -> bool {
+        used_bytes == 0 || used_bytes.saturating_add(bytes) <= self.limit_bytes
     }
 
     /// Reserves `bytes` of the memory budget. Returns `false`, and reserves nothing, if they don't
     /// fit.
     pub(crate) fn try_take(&self, bytes: usize) -> bool {
-        self.used
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |used| {
-                self.fits(used, bytes).then(|| used + bytes)
+        self.used_bytes
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |used_bytes| {
+                self.fits(used_bytes, bytes).then(|| used_bytes + bytes)
             })
             .is_ok()
     }
@@ -35,7 +35,7 @@ impl Budget {
     /// Reserves `bytes` even if that exceeds the limit. Use this for data that is in memory
     /// already.
     pub(crate) fn take(&self, bytes: usize) {
-        self.used.fetch_add(bytes, Ordering::AcqRel);
+        self.used_bytes.fetch_add(bytes, Ordering::AcqRel);
     }
 
     /// Returns bytes to the budget.
@@ -43,29 +43,29 @@ impl Budget {
         if bytes == 0 {
             return;
         }
-        let before = self.used.fetch_sub(bytes, Ordering::AcqRel);
+        let before = self.used_bytes.fetch_sub(bytes, Ordering::AcqRel);
         debug_assert!(before >= bytes, "more bytes returned than taken");
-        self.returned.notify_waiters();
+        self.bytes_returned.notify_waiters();
     }
 
     /// Waits until `bytes` fit into the budget, without reserving them. Calls `free_some` before
     /// each wait, so that the caller can start to free memory.
     pub(crate) async fn wait_for(&self, bytes: usize, mut free_some: impl FnMut()) {
         loop {
-            let returned = self.returned.notified();
-            tokio::pin!(returned);
-            returned.as_mut().enable();
+            let bytes_returned = self.bytes_returned.notified();
+            tokio::pin!(bytes_returned);
+            bytes_returned.as_mut().enable();
             if self.fits(self.used(), bytes) {
                 return;
             }
             free_some();
-            returned.await;
+            bytes_returned.await;
         }
     }
 
     /// The number of bytes that are reserved now.
     pub(crate) fn used(&self) -> usize {
-        self.used.load(Ordering::Acquire)
+        self.used_bytes.load(Ordering::Acquire)
     }
 }
 
@@ -76,7 +76,7 @@ mod tests {
 
     #[tokio::test]
     async fn takers_wait_for_bytes_to_come_back() {
-        let b = Arc::new(Budget::new(100));
+        let b = Arc::new(MemoryBudget::new(100));
         assert!(b.try_take(60));
         assert!(!b.try_take(60));
         let waiter = tokio::spawn({
@@ -95,7 +95,7 @@ mod tests {
 
     #[test]
     fn a_request_larger_than_the_budget_passes_alone() {
-        let b = Budget::new(10);
+        let b = MemoryBudget::new(10);
         assert!(b.try_take(50));
         assert!(!b.try_take(1));
         b.give(50);

@@ -12,18 +12,18 @@ const READ_CACHE_BYTES_DEFAULT: usize = 64 << 20;
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 /// How long a write waits for space on full data nodes while no flush to S3 makes progress. Then
 /// the write fails with ENOSPC.
-pub(crate) const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of one request to a data node. It must allow for a read that misses the node's cache,
 /// and waits for S3.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum age of readahead data. Older data is dropped, and fetched again if it is needed.
-pub(crate) const READ_AGE_MAX: Duration = Duration::from_secs(2);
+pub(crate) const READAHEAD_AGE_MAX: Duration = Duration::from_secs(2);
 /// While this client writes a file, the client answers `stat` without a request, as long as its
 /// copy of the file's attributes is younger than this.
 pub(crate) const ATTR_AGE_MAX: Duration = Duration::from_secs(1);
 /// Number of connections ("lanes") to each core of a data node for writes and large reads. Small
 /// reads use one more connection.
-pub(crate) const LANES: u32 = 2;
+pub(crate) const BULK_CONNECTIONS_PER_CORE: u32 = 2;
 
 /// Limits of one [`crate::FileSystem`]. The defaults keep a mount well under 512 MiB.
 #[derive(Clone, Debug)]

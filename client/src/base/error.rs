@@ -125,7 +125,7 @@ impl ClientError {
 
     /// Whether the cluster refuses this client, because the client's key, token or wire version is
     /// wrong. Retries fail until that setting is corrected.
-    pub fn is_shut_out(&self) -> bool {
+    pub fn is_client_refused(&self) -> bool {
         matches!(self, Self::WrongKey(_) | Self::WireVersion(_) | Self::Fs(FsError::Denied(_)))
     }
 

@@ -16,7 +16,7 @@ use std::sync::{Arc, PoisonError, Weak};
 
 /// Maximum number of prefetch requests in flight for one byte range. A core of a data node runs
 /// eight prefetches at a time, for all clients together, so more would only wait.
-const AT_ONCE: usize = 8;
+const PREFETCH_REQUESTS_IN_FLIGHT_MAX: usize = 8;
 
 /// A hint about how a file will be read, as for `posix_fadvise(2)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +66,7 @@ impl FileSystem {
                 let is_whole = range.start == 0 && range.end >= file.inode.state().size();
                 reads(Pattern::CallerReadsAhead { to_end: is_whole });
             }
-            Advice::WillNeed => will_need(&file.inode, range),
+            Advice::WillNeed => spawn_prefetch(&file.inode, range),
             Advice::DontNeed => {
                 let content = file.inode.state().content.take();
                 content.and_then(|c| self.shared.cluster.leased.contents.take(&c.version));
@@ -100,7 +100,7 @@ impl Reader {
     /// writing.
     pub fn is_unchanged(&self, size: u64) -> bool {
         let state = self.0.state();
-        state.size() == size && !state.phases.keys().any(|file| FileHandle(*file).writes())
+        state.size() == size && !state.phases.keys().any(|file| FileHandle(*file).is_for_writing())
     }
 
     /// Returns when the nodes have fetched the whole file from S3.
@@ -110,9 +110,9 @@ impl Reader {
     }
 }
 
-fn will_need(inode: &Arc<OpenInode>, range: Range<u64>) {
+fn spawn_prefetch(inode: &Arc<OpenInode>, range: Range<u64>) {
     let end = range.end.min(inode.state().size());
-    let Ok(one) = Arc::clone(&inode.shared.advices).try_acquire_owned() else { return };
+    let Ok(one) = Arc::clone(&inode.shared.prefetch_permits).try_acquire_owned() else { return };
     let weak = Arc::downgrade(inode);
     inode.shared.runtime.spawn(async move {
         if let Err(e) = prefetch_all(weak, range.start..end).await {
@@ -123,8 +123,12 @@ fn will_need(inode: &Arc<OpenInode>, range: Range<u64>) {
 }
 
 async fn prefetch_all(inode: Weak<OpenInode>, range: Range<u64>) -> Result<()> {
-    let parts = stream::iter(by_chunk(range.start, range.end));
-    parts.map(|part| prefetch(inode.clone(), part)).buffer_unordered(AT_ONCE).try_collect().await
+    let parts = stream::iter(split_at_chunks(range.start, range.end));
+    parts
+        .map(|part| prefetch(inode.clone(), part))
+        .buffer_unordered(PREFETCH_REQUESTS_IN_FLIGHT_MAX)
+        .try_collect()
+        .await
 }
 
 /// Makes the data node fetch the byte range `part` into its cache. Does nothing if the file was
@@ -136,7 +140,7 @@ async fn prefetch(inode: Weak<OpenInode>, part: Range<u64>) -> Result<()> {
     }
 }
 
-fn by_chunk(start: u64, end: u64) -> impl Iterator<Item = Range<u64>> {
+fn split_at_chunks(start: u64, end: u64) -> impl Iterator<Item = Range<u64>> {
     let mut at = start;
     std::iter::from_fn(move || {
         let part = at..end.min(ChunkIndex::of_offset(at).start() + u64::from(CHUNK_BYTES));
@@ -147,15 +151,15 @@ fn by_chunk(start: u64, end: u64) -> impl Iterator<Item = Range<u64>> {
 
 #[cfg(test)]
 mod tests {
-    use super::by_chunk;
+    use super::split_at_chunks;
 
     const CHUNK: u64 = ebb_dataplane_protocol::CHUNK_BYTES as u64;
 
     #[test]
     fn parts_are_in_one_chunk_each_and_cover_the_range() {
-        let parts: Vec<_> = by_chunk(7, 2 * CHUNK + 1).collect();
+        let parts: Vec<_> = split_at_chunks(7, 2 * CHUNK + 1).collect();
         assert_eq!(parts, [7..CHUNK, CHUNK..2 * CHUNK, 2 * CHUNK..2 * CHUNK + 1]);
-        assert_eq!(by_chunk(CHUNK, 2 * CHUNK).count(), 1);
-        assert_eq!(by_chunk(9, 9).count() + by_chunk(9, 3).count(), 0);
+        assert_eq!(split_at_chunks(CHUNK, 2 * CHUNK).count(), 1);
+        assert_eq!(split_at_chunks(9, 9).count() + split_at_chunks(9, 3).count(), 0);
     }
 }

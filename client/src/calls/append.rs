@@ -24,7 +24,7 @@ impl FileSystem {
             if let Some(appended) = file.inode.try_append(data)? {
                 return Ok(appended.offset);
             }
-            file.inode.claim_end().await?;
+            file.inode.acquire_append_claim().await?;
             if file.inode.state().is_truncating {
                 changed.await;
             } else {

@@ -4,13 +4,13 @@ use crate::Result;
 use crate::base::deadline::lock_until;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
-use crate::journal::call::{SystemCall, begin_effect, unless_aborted};
+use crate::journal::call::{SystemCall, begin_effect, unless_interrupted_before_effect};
 use crate::journal::saved::{Record, SavedFile};
-use crate::open::append::Claim;
+use crate::open::append::AppendClaim;
 use crate::open::file::{FileHandle, OpenFile, OpenFlags, OpenedFile, Owner};
 use crate::open::inode::{OpenInode, SessionHandle};
 use crate::open::phase::Phase;
-use crate::open::writer::Unsent;
+use crate::open::writer::UnsentSegments;
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use ebb_dataplane_protocol::{InodeId, Lineage};
@@ -42,9 +42,9 @@ impl FileSystem {
             {
                 return Ok(file);
             }
-            None => {
-                self.save_file(Box::pin(self.create_named(parent, name, mode, owner, flags)).await?)
-            }
+            None => self.journal_open_file(
+                Box::pin(self.create_named(parent, name, mode, owner, flags)).await?,
+            ),
         };
         // A write-through file must be in S3 when its calls return. The close of a read-only handle
         // doesn't flush, so a file that is created with such a handle is flushed here.
@@ -95,7 +95,7 @@ impl FileSystem {
 
     /// Records an open file in the mount's journal, so that the next server process can restore it
     /// after a crash. Returns `opened` unchanged.
-    pub(crate) fn save_file(&self, opened: OpenedFile) -> OpenedFile {
+    pub(crate) fn journal_open_file(&self, opened: OpenedFile) -> OpenedFile {
         if let Some(journal) = &self.shared.cluster.journal
             && let Ok(file) = self.file(opened.handle)
         {
@@ -117,39 +117,53 @@ impl FileSystem {
     /// call, if the kernel is repeating that call after a crash.
     pub(crate) fn replayed_open(&self) -> Option<OpenedFile> {
         let (id, created) = SystemCall::current()?.prior_effects(|earlier| earlier.file.take())?;
-        let attr = self.file(FileHandle(id)).ok()?.inode.state().effective();
+        let attr = self.file(FileHandle(id)).ok()?.inode.state().effective_attr();
         Some(OpenedFile { handle: FileHandle(id), attr, created })
     }
 
     /// Opens an existing file. The returned attributes are current (close-to-open consistency).
     pub async fn open(&self, inode: InodeId, flags: OpenFlags) -> Result<OpenedFile> {
-        self.open_at(inode, flags, false).await
+        self.open_or_replay(inode, flags, false).await
     }
 
     /// Opens a file for writes at its end only ([`Self::append`]).
     pub async fn open_to_append(&self, inode: InodeId) -> Result<OpenedFile> {
         let flags = OpenFlags { write: true, ..OpenFlags::default() };
-        self.open_at(inode, flags, true).await
+        self.open_or_replay(inode, flags, true).await
     }
 
-    async fn open_at(&self, inode: InodeId, flags: OpenFlags, append: bool) -> Result<OpenedFile> {
+    async fn open_or_replay(
+        &self,
+        inode: InodeId,
+        flags: OpenFlags,
+        append: bool,
+    ) -> Result<OpenedFile> {
         match self.replayed_open() {
             Some(file) => Ok(file),
             None => {
-                let file = self.open_now(inode, flags, append).await?;
+                let file = self.open_existing(inode, flags, append).await?;
                 // Only opens for a system call are journaled. The kernel doesn't know a file that
                 // the mount opens for itself, so after a restart that file would never be closed.
-                Ok(if SystemCall::current().is_some() { self.save_file(file) } else { file })
+                Ok(if SystemCall::current().is_some() {
+                    self.journal_open_file(file)
+                } else {
+                    file
+                })
             }
         }
     }
 
-    async fn open_now(&self, inode: InodeId, flags: OpenFlags, append: bool) -> Result<OpenedFile> {
+    async fn open_existing(
+        &self,
+        inode: InodeId,
+        flags: OpenFlags,
+        append: bool,
+    ) -> Result<OpenedFile> {
         let reads = !flags.write && !flags.truncate;
         let OpenFlags { write, truncate, exclusive: _ } = flags;
         // An append needs the exclusive claim to the file's end. The lock waits for an earlier
         // close that may still be returning that claim.
-        let ending = append.then(|| self.shared.end_claim_lock(inode));
+        let ending = append.then(|| self.shared.append_claim_lock(inode));
         let ending = match &ending {
             Some(ending) => Some(lock_until(ending, self.shared.cluster.deadline()).await?),
             None => None,
@@ -166,14 +180,14 @@ impl FileSystem {
             let (reply, epoch) = self.shared.cluster.mutate(op, None).await?;
             let claim = match &reply {
                 OpReply::Opened(opened) if ending.is_some() => {
-                    Some(Claim::of_open(epoch, opened.has_other_writers))
+                    Some(AppendClaim::of_open(epoch, opened.has_other_writers))
                 }
                 _ => None,
             };
             let file = self.opened(reply, epoch, flags)?;
             if let Some(inode) = self.shared.inode(inode) {
                 let mut state = inode.state();
-                state.end_claim = claim.or(state.end_claim.take());
+                state.append_claim = claim.or(state.append_claim.take());
             }
             return Ok(file);
         };
@@ -200,11 +214,11 @@ impl FileSystem {
         epoch: u64,
         flags: OpenFlags,
     ) -> Result<OpenedFile> {
-        self.opened_as(self.shared.new_file(flags.write), reply, epoch)
+        self.register_opened_as(self.shared.new_file(flags.write), reply, epoch)
     }
 
     /// Like [`Self::opened`], but the open file gets the handle `file` instead of a new handle.
-    pub(crate) fn opened_as(
+    pub(crate) fn register_opened_as(
         &self,
         file: FileHandle,
         reply: OpReply,
@@ -213,14 +227,14 @@ impl FileSystem {
         let OpReply::Opened(opened) = reply else {
             return Err(ClientError::Metadata("no handle in the reply".into()));
         };
-        let inode = self.attach(&opened.attr, opened.lineage);
+        let inode = self.attach_open_inode(&opened.attr, opened.lineage);
         // If the reply's grant is malformed, the open fails. The leader's handle is not released
         // then: it ends with the session.
-        inode.install(&opened, epoch).inspect_err(|_| self.detach(&inode))?;
+        inode.install_opened(&opened, epoch).inspect_err(|_| self.detach_open_inode(&inode))?;
         // Marks the file as new, which defers its attribute changes to the first commit. That is
         // allowed only for a writer, because only a writer's close commits.
-        inode.state().is_new |= opened.created && file.writes();
-        let remote = SessionHandle { handle: opened.handle, epoch, write: file.writes() };
+        inode.state().is_new |= opened.created && file.is_for_writing();
+        let remote = SessionHandle { handle: opened.handle, epoch, write: file.is_for_writing() };
         let (handle, attr) = self.register_file(file, inode, Phase::Handle(remote));
         Ok(OpenedFile { handle, attr, created: opened.created })
     }
@@ -233,11 +247,11 @@ impl FileSystem {
         inode: Arc<OpenInode>,
         phase: Phase,
     ) -> (FileHandle, Attr) {
-        let (id, write) = (file.0, file.writes());
+        let (id, write) = (file.0, file.is_for_writing());
         let (attr, failures) = {
             let mut state = inode.state();
             state.phases.insert(id, phase);
-            (state.effective(), state.failures)
+            (state.effective_attr(), state.failures)
         };
         let file = OpenFile {
             id,
@@ -253,7 +267,7 @@ impl FileSystem {
 
     /// Returns the shared state of an open inode, and counts one more open in it. Creates new state
     /// if the inode isn't open yet, or if its S3 object was replaced (another `lineage`).
-    pub(crate) fn attach(&self, attr: &Attr, lineage: Lineage) -> Arc<OpenInode> {
+    pub(crate) fn attach_open_inode(&self, attr: &Attr, lineage: Lineage) -> Arc<OpenInode> {
         let mut inodes = self.shared.inodes();
         let same = |i: &&Arc<OpenInode>, lineage: Lineage| {
             let state = i.state();
@@ -262,7 +276,7 @@ impl FileSystem {
         let inode = match inodes.get(&attr.inode).filter(|i| same(i, lineage)) {
             Some(inode) => Arc::clone(inode),
             None => {
-                let number = self.shared.new_number();
+                let number = self.shared.next_open_number();
                 let new = OpenInode::new(Arc::clone(&self.shared), attr.clone(), lineage, number);
                 let new = Arc::new(new);
                 if let Some(old) = inodes.insert(attr.inode, Arc::clone(&new)) {
@@ -274,7 +288,7 @@ impl FileSystem {
         let mut state = inode.state();
         state.opens += 1;
         // If the file was changed elsewhere, its readahead data is invalid.
-        let old = state.effective();
+        let old = state.effective_attr();
         let changed = old.etag != attr.etag || old.mtime != attr.mtime;
         let freed = if changed { state.blocks.clear() } else { 0 };
         drop(state);
@@ -282,9 +296,9 @@ impl FileSystem {
         inode
     }
 
-    /// Undoes one [`Self::attach`]. When no open is left, removes the inode from the table of open
-    /// inodes.
-    pub(crate) fn detach(&self, inode: &Arc<OpenInode>) {
+    /// Undoes one [`Self::attach_open_inode`]. When no open is left, removes the inode from the
+    /// table of open inodes.
+    pub(crate) fn detach_open_inode(&self, inode: &Arc<OpenInode>) {
         let mut inodes = self.shared.inodes();
         let mut state = inode.state();
         state.opens = state.opens.saturating_sub(1);
@@ -298,7 +312,7 @@ impl FileSystem {
     /// Reads up to `len` bytes at `offset`; fewer only at the end of the file.
     pub async fn read(&self, handle: FileHandle, offset: u64, len: u64) -> Result<Bytes> {
         let file = self.file(handle)?;
-        unless_aborted(file.inode.read(&file.detector, offset, len)).await
+        unless_interrupted_before_effect(file.inode.read(&file.detector, offset, len)).await
     }
 
     /// Returns the open file for a write. Fails if the handle is read-only, or if an earlier write
@@ -319,7 +333,7 @@ impl FileSystem {
         handle: FileHandle,
         offset: u64,
         data: &[u8],
-    ) -> Result<Option<Unsent>> {
+    ) -> Result<Option<UnsentSegments>> {
         self.file_to_write(handle)?.inode.try_write(offset, data)
     }
 
@@ -331,14 +345,14 @@ impl FileSystem {
 
     /// Whether the file has a set-user-ID or set-group-ID bit that a write by a process without
     /// CAP_FSETID must remove ([`without_privileges`]).
-    pub fn has_privileges(&self, handle: FileHandle) -> Result<bool> {
+    pub fn has_setid_bits(&self, handle: FileHandle) -> Result<bool> {
         let mode = self.file(handle)?.inode.state().mode();
         Ok(without_privileges(mode) != mode)
     }
 
     /// Removes the set-user-ID and set-group-ID bits from the file of `attr`. Returns the new
     /// attributes.
-    pub async fn end_privileges(&self, attr: Attr) -> Result<Attr> {
+    pub async fn clear_setid_bits(&self, attr: Attr) -> Result<Attr> {
         let mode = without_privileges(attr.mode);
         if mode == attr.mode {
             return Ok(attr);
@@ -365,7 +379,7 @@ impl FileSystem {
         file.inode.queue_inline_data(false).await?;
         file.inode.sync_inline_data().await?;
         let mut committed = Self::sync_file(&file).await;
-        if committed.is_ok() && file.inode.state().inline_batch.is_some() {
+        if committed.is_ok() && file.inode.state().inline_data_batch_number.is_some() {
             // The close of another descriptor may have queued the file's inline data meanwhile.
             // That batch must be durable, too, before the fsync returns.
             committed = file.inode.sync_inline_data().await;
@@ -405,7 +419,7 @@ impl FileSystem {
         // still exists.
         let must_ask = {
             let state = file.inode.state();
-            state.known().in_job && !state.uncommitted()
+            state.last_known_attr().in_job && !state.has_uncommitted_changes()
         };
         file.inode.commit().await?;
         if must_ask {
@@ -428,18 +442,18 @@ impl FileSystem {
             let _ = inode.take_handles(self.shared.cluster.deadline()).await;
         }
         inode.drain().await;
-        if inode.state().end_claim.is_some()
-            && let Err(e) = inode.return_end().await
+        if inode.state().append_claim.is_some()
+            && let Err(e) = inode.return_append_claim().await
         {
             tracing::debug!(inode = inode.id.0, error = %e, "the claim to the file's end ends with the handle");
         }
         let must_flush = file.write && {
             let state = inode.state();
-            state.is_write_through && state.flush_requested_at != Some(state.changes)
+            state.is_write_through && state.committed_changes_at_last_flush != Some(state.changes)
         };
         let stored = if must_flush { Self::sync_file(&file).await } else { Ok(()) };
         let mut committed = Ok(());
-        if self.shared.locks.has_file(inode.id, file.id) {
+        if self.shared.locks.has_locks_through_file(inode.id, file.id) {
             // Commits before the file's locks are released, because the next owner of a lock must
             // see what was written under that lock.
             committed = inode.commit().await;
@@ -450,13 +464,13 @@ impl FileSystem {
             Err(e) => Err(e),
         };
         self.shared.end_phase(&file);
-        self.detach(inode);
-        let made_in = {
+        self.detach_open_inode(inode);
+        let created_in_delegated_dir = {
             let mut state = inode.state();
             let is_done = !state.phases.values().any(Phase::is_local);
-            state.made_in.take_if(|_| is_done)
+            state.created_in_delegated_dir.take_if(|_| is_done)
         };
-        if let Some(dir) = made_in {
+        if let Some(dir) = created_in_delegated_dir {
             self.shared.cluster.queue().core.needs_no_handle(dir, inode.id);
         }
         file.take_failure()?;
@@ -471,7 +485,7 @@ impl FileSystem {
             // An open lease is only for reading, so there is nothing to commit.
             return Ok(());
         }
-        let _guard = lock_until(&inode.committing, deadline).await?;
+        let _guard = lock_until(&inode.commit_lock, deadline).await?;
         let phase = loop {
             inode.commit_locked(deadline).await?;
             // The loop commits until no deferred attribute change is left, because no commit
@@ -500,11 +514,11 @@ impl FileSystem {
         // grow. This client's earlier writes are committed first, so that the metadata plane knows
         // the true size.
         file.inode.drain().await;
-        if file.inode.state().uncommitted() {
+        if file.inode.state().has_uncommitted_changes() {
             file.inode.commit().await?;
         }
         let extend = Op::Extend { inode: file.inode.id, size: end };
-        let _own = file.inode.own_extension(end);
+        let _own = file.inode.expect_etag_of_extension(end);
         if let (OpReply::Attr(attr), _) = self.shared.cluster.mutate(extend, None).await? {
             file.inode.state().update_attr(&attr);
         }
@@ -514,7 +528,7 @@ impl FileSystem {
 
 /// The error for an attempt to open an inode of this kind. `None` for a regular file, which can be
 /// opened.
-pub(crate) fn not_a_file(kind: FileKind) -> Option<FsError> {
+pub(crate) fn error_unless_file(kind: FileKind) -> Option<FsError> {
     match kind {
         FileKind::File => None,
         FileKind::Directory => Some(FsError::IsDirectory),

@@ -81,7 +81,7 @@ impl FileSystem {
             .await?;
         let query =
             Query::Lookup { parent, name: name.to_vec(), ahead: cluster.leased.entries_ahead() };
-        self.shared.attr_query(query).await
+        self.shared.query_attr(query).await
     }
 
     /// Returns the attributes of an inode, including the effect of this client's uncommitted
@@ -90,14 +90,14 @@ impl FileSystem {
         if let Some(open) = self.shared.inode(inode) {
             let own = {
                 let state = open.state();
-                let seen = state.attr_at;
+                let seen = state.attr_fetched_at;
                 let is_own_current = state.can_defer_attrs()
-                    && !state.attr_is_old
+                    && !state.is_attr_outdated
                     && seen.elapsed() < ATTR_AGE_MAX
                     && self.shared.no_name_removed_since(seen);
                 // While this client writes the file, its local attributes are newer than the
                 // leader's, so no request is needed.
-                is_own_current.then(|| state.effective())
+                is_own_current.then(|| state.effective_attr())
             };
             if let Some(own) = own {
                 return Ok(own);
@@ -108,7 +108,7 @@ impl FileSystem {
 
     /// How long a cache such as the kernel's may keep `attr`. `None` if the client has no lease on
     /// the attributes, or if the file is open here and other clients may change it. If the
-    /// attributes become invalid earlier, the callback of [`Self::on_forget`] is called.
+    /// attributes become invalid earlier, the callback of [`Self::on_invalidation`] is called.
     pub fn lease_on(&self, attr: &Attr) -> Option<Duration> {
         let (cluster, inode) = (&self.shared.cluster, attr.inode);
         if cluster.synthetic_path(inode).is_some() {
@@ -140,8 +140,8 @@ impl FileSystem {
     /// and must drop the inodes' attributes before it returns. It returns the time until which its
     /// cache may still use directory entries of these inodes. The callback must not call this file
     /// system.
-    pub fn on_forget(&self, forget: crate::known::leased::Forget) {
-        self.shared.cluster.leased.on_forget(forget);
+    pub fn on_invalidation(&self, forget: crate::known::leased::Forget) {
+        self.shared.cluster.leased.on_invalidation(forget);
     }
 
     /// Sets a function that is called when another client or tool has changed the bytes of an open
@@ -169,7 +169,7 @@ impl FileSystem {
 
     /// The parent of a directory.
     pub async fn parent(&self, inode: InodeId) -> Result<Attr> {
-        self.shared.attr_query(Query::Parent(inode)).await
+        self.shared.query_attr(Query::Parent(inode)).await
     }
 
     /// Changes attributes (chmod, chown, utimes, truncate). Returns the new attributes.
@@ -178,21 +178,21 @@ impl FileSystem {
         if let Some(open) = &open {
             if set.size.is_some() {
                 open.truncate(set).await?;
-                return Ok(open.state().effective());
+                return Ok(open.state().effective_attr());
             }
             if open.defer_attrs(set) {
                 let (own, seen) = {
                     let state = open.state();
-                    (state.effective(), state.attr_at)
+                    (state.effective_attr(), state.attr_fetched_at)
                 };
                 let stayed = self.shared.no_name_removed_since(seen);
                 return if stayed { Ok(own) } else { self.shared.getattr(inode).await };
             }
             open.wait_for_deferred_attrs().await?;
         }
-        match self.queue_set(inode, &set).await? {
+        match self.queue_setattr(inode, &set).await? {
             Some(attr) => Ok(attr),
-            None => self.shared.attr_op(Op::SetAttr { inode, set }).await,
+            None => self.shared.mutate_for_attr(Op::SetAttr { inode, set }).await,
         }
     }
 
@@ -204,7 +204,7 @@ impl FileSystem {
         after: &[u8],
         limit: u32,
     ) -> Result<(Vec<DirEntry>, bool)> {
-        self.page(inode, Query::ReadDir { inode, after: after.to_vec(), limit }).await
+        self.query_dir_page(inode, Query::ReadDir { inode, after: after.to_vec(), limit }).await
     }
 
     /// Like [`Self::readdir`], but cheaper: the leader doesn't ask S3 for the attributes of each
@@ -216,10 +216,10 @@ impl FileSystem {
         after: &[u8],
         limit: u32,
     ) -> Result<(Vec<DirEntry>, bool)> {
-        self.page(inode, Query::ReadNames { inode, after: after.to_vec(), limit }).await
+        self.query_dir_page(inode, Query::ReadNames { inode, after: after.to_vec(), limit }).await
     }
 
-    async fn page(&self, dir: InodeId, query: Query) -> Result<(Vec<DirEntry>, bool)> {
+    async fn query_dir_page(&self, dir: InodeId, query: Query) -> Result<(Vec<DirEntry>, bool)> {
         self.shared.cluster.request_delegation(|core, now| core.before_lookup(dir, now)).await?;
         match self.shared.cluster.query(query).await? {
             QueryReply::Page { mut entries, end } => {
@@ -244,11 +244,11 @@ impl FileSystem {
     ) -> Result<Attr> {
         let (uid, gid) = (owner.uid, owner.gid);
         let new = New { kind: FileKind::Directory, mode, uid, gid, inline_data: None };
-        if let Some(made) = self.queue_new(parent, name, new).await? {
+        if let Some(made) = self.queue_mkdir_or_symlink(parent, name, new).await? {
             return Ok(made);
         }
         let op = Op::Mkdir { parent, name: name.to_vec(), mode: mode & 0o7777, uid, gid };
-        let made = self.shared.attr_op(op).await?;
+        let made = self.shared.mutate_for_attr(op).await?;
         self.shared.cluster.queue().core.made_by_request(parent, made.inode, Instant::now());
         Ok(made)
     }
@@ -263,11 +263,11 @@ impl FileSystem {
     ) -> Result<Attr> {
         let (uid, gid) = (owner.uid, owner.gid);
         let new = New { kind: FileKind::Symlink, mode: 0o777, uid, gid, inline_data: Some(target) };
-        if let Some(made) = self.queue_new(parent, name, new).await? {
+        if let Some(made) = self.queue_mkdir_or_symlink(parent, name, new).await? {
             return Ok(made);
         }
         let (name, content, New { kind, mode, .. }) = (name.to_vec(), target.to_vec(), new);
-        self.shared.attr_op(Op::Mknod { parent, name, kind, content, mode, uid, gid }).await
+        self.shared.mutate_for_attr(Op::Mknod { parent, name, kind, content, mode, uid, gid }).await
     }
 
     /// Creates a named pipe, a socket or a device ([`FileKind::is_special`]). `device` is a
@@ -286,7 +286,7 @@ impl FileSystem {
         let is_device = matches!(kind, FileKind::CharDevice | FileKind::BlockDevice);
         let content = if is_device { device_text(device) } else { Vec::new() };
         let op = Op::Mknod { parent, name: name_, kind, content, mode, uid, gid };
-        self.shared.attr_op(op).await
+        self.shared.mutate_for_attr(op).await
     }
 
     /// Gives a file or a symbolic link another name (a hard link), or a file of
@@ -296,12 +296,12 @@ impl FileSystem {
     pub async fn link(&self, inode: InodeId, parent: InodeId, name: &[u8]) -> Result<Attr> {
         // A tmpfile that gets its first name is committed first, so that other clients find it
         // complete under that name.
-        let is_new = |open: &Arc<OpenInode>| open.state().known().nlink == 0;
+        let is_new = |open: &Arc<OpenInode>| open.state().last_known_attr().nlink == 0;
         if let Some(open) = self.shared.inode(inode).filter(is_new) {
             open.commit().await?;
         }
         let op = Op::Link { inode, parent, name: name.to_vec() };
-        self.shared.attr_op(op).await
+        self.shared.mutate_for_attr(op).await
     }
 
     /// The target of a symbolic link.
@@ -356,7 +356,7 @@ impl FileSystem {
 
     /// Returns the bytes in the write buffer, and the bytes of readahead data. Tests use this to
     /// check the memory limits.
-    pub fn held_bytes(&self) -> (usize, usize) {
+    pub fn buffered_bytes(&self) -> (usize, usize) {
         (self.shared.write_budget.used(), self.shared.read_budget.used())
     }
 

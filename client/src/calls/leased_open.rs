@@ -10,7 +10,7 @@ use crate::lease::LeasedOpen;
 use crate::open::file::OpenedFile;
 use crate::open::grant::GrantState;
 use crate::open::phase::Phase;
-use crate::open::prefetch::read_ahead;
+use crate::open::prefetch::prefetch_small_files;
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::{FsError, Query, QueryReply};
@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// After this many opens in a row without a read, the bytes of small files are no longer
 /// prefetched. The kernel probably serves the reads from its page cache.
-const UNREAD_MAX: u32 = 4;
+const OPENS_WITHOUT_READ_MAX: u32 = 4;
 
 impl FileSystem {
     /// Opens a file for reading under an open lease, which needs no entry in the metadata log.
@@ -31,21 +31,22 @@ impl FileSystem {
         // that the leader is asked from now on. Only the leader's grant has the file's inline data,
         // and the open may find that the S3 object was replaced.
         cluster.queue().core.forget(inode);
-        let unread = self.shared.unread_opens.fetch_add(1, Relaxed);
+        let unread = self.shared.opens_since_last_read.fetch_add(1, Relaxed);
         let (ticket, ahead) = match cluster.leased.open(inode, cluster.config.compare_age_max) {
             Opening::Cached(leased_open) => return Ok(self.register_leased(*leased_open)),
             Opening::Fetch(ticket, ahead) => (ticket, ahead),
             Opening::NoLease => return Ok(None),
         };
-        let mut fetched = match cluster.query_as(session, Query::Fetch(inode, ahead)).await {
+        let mut fetched = match cluster.query_in_session(session, Query::Fetch(inode, ahead)).await
+        {
             Ok(QueryReply::Fetched(Some(fetched))) => *fetched,
             Ok(_) | Err(ClientError::Fs(FsError::SessionExpired)) => return Ok(None),
             Err(e) => return Err(e),
         };
         let leased_open = cluster.leased.store_fetched(ticket, &mut fetched);
-        if !fetched.ahead.is_empty() && unread < UNREAD_MAX {
+        if !fetched.ahead.is_empty() && unread < OPENS_WITHOUT_READ_MAX {
             fetched.ahead.splice(..0, leased_open.iter().map(|own| own.file.clone()));
-            read_ahead(&self.shared, &fetched.ahead, epoch);
+            prefetch_small_files(&self.shared, &fetched.ahead, epoch);
         }
         Ok(leased_open.and_then(|leased_open| self.register_leased(leased_open)))
     }
@@ -66,7 +67,7 @@ impl FileSystem {
             return Ok(None);
         }
         let asked = cluster.leased.begin_query();
-        match cluster.query_as(session, query.clone()).await? {
+        match cluster.query_in_session(session, query.clone()).await? {
             QueryReply::Fetched(Some(mut fetched)) => {
                 let leased_open = cluster.leased.store_named(asked, dir, name, &mut fetched);
                 Ok(leased_open.and_then(|leased_open| self.register_leased(leased_open)))
@@ -81,7 +82,7 @@ impl FileSystem {
         let (cluster, is_open) = (&self.shared.cluster, self.shared.inode(inode).is_some());
         let bytes = (!is_open)
             .then(|| cluster.leased.small_file_bytes(inode, cluster.config.compare_age_max))??;
-        self.shared.unread_opens.store(0, Relaxed);
+        self.shared.opens_since_last_read.store(0, Relaxed);
         Some(bytes)
     }
 
@@ -109,12 +110,12 @@ impl FileSystem {
             None if cluster.config.keeps_small_files => cluster.leased.contents.of(&file.attr),
             None => cluster.leased.contents.take(&file.attr),
         };
-        let inode = self.attach(&file.attr, file.attr.lineage);
+        let inode = self.attach_open_inode(&file.attr, file.attr.lineage);
         {
             let mut state = inode.state();
             state.update_attr(&file.attr);
             state.content = content;
-            if state.grant.as_ref().is_none_or(|old| grant.newer_than(old)) {
+            if state.grant.as_ref().is_none_or(|old| grant.is_at_least_as_new_as(old)) {
                 state.grant = Some(Arc::new(grant));
             }
         }
@@ -135,7 +136,7 @@ impl FileSystem {
         if let Some(file) = file {
             self.shared.end_phase(&file);
         }
-        self.detach(&inode);
+        self.detach_open_inode(&inode);
         None
     }
 }

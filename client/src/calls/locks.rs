@@ -11,7 +11,7 @@ use crate::calls::fs::FileSystem;
 use crate::journal::call::SystemCall;
 use crate::journal::saved::Record;
 use crate::open::file::{FileHandle, OpenFile};
-use crate::open::owners::{Locker, Note};
+use crate::open::owners::{LockHolder, Note};
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::lock::{LOCKED, Lock, LockMode, Locked};
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
@@ -20,10 +20,10 @@ use std::time::Duration;
 
 /// Pause before a lock request is repeated, if the request can't wait at the leader or the cluster
 /// is unreachable.
-const PAUSE: Duration = Duration::from_millis(50);
+const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// Builds the lock request that releases all of `owner`'s locks on a file.
-fn nothing(owner: u64) -> Lock {
+fn whole_file_unlock(owner: u64) -> Lock {
     Lock { owner, start: 0, end: u64::MAX, mode: LockMode::Unlock, pid: 0 }
 }
 
@@ -36,7 +36,7 @@ impl FileSystem {
     pub async fn lock(&self, handle: FileHandle, lock: Lock, wait: bool) -> Result<Option<Attr>> {
         let file = self.file(handle)?;
         let inode = &file.inode;
-        let has_some = self.shared.locks.has_owner(inode.id, lock.owner);
+        let has_some = self.shared.locks.has_locks_of_owner(inode.id, lock.owner);
         if lock.mode == LockMode::Unlock && !has_some {
             return Ok(None);
         }
@@ -61,7 +61,9 @@ impl FileSystem {
         while !is_held {
             match self.try_lock(&file, lock, wait).await {
                 Err(ClientError::Fs(FsError::Again { why, .. })) if why == LOCKED => {}
-                Err(ClientError::Fs(FsError::Locked)) if wait => tokio::time::sleep(PAUSE).await,
+                Err(ClientError::Fs(FsError::Locked)) if wait => {
+                    tokio::time::sleep(LOCK_RETRY_PAUSE).await
+                }
                 Err(e) => return Err(e),
                 Ok(()) => is_held = true,
             }
@@ -70,23 +72,24 @@ impl FileSystem {
             file.peek_failure()?;
             return committed.map(|()| None);
         }
-        inode.forget_blocks();
+        inode.drop_readahead_blocks();
         self.shared.getattr(inode.id).await.map(Some)
     }
 
     async fn try_lock(&self, file: &OpenFile, lock: Lock, wait: bool) -> Result<()> {
         let inode = &file.inode;
         let locks = &self.shared.locks;
-        let locker = Locker { owner: lock.owner, file: file.id };
+        let locker = LockHolder { owner: lock.owner, file: file.id };
         let permit = if wait { locks.waits.try_acquire().ok() } else { None };
         let deadline = self.shared.cluster.deadline();
         // The metadata plane ends a session's locks on a file when the session's last handle of the
         // file is released. So each open of the file first gets a real handle.
         inode.take_handles(deadline).await?;
-        let remote = inode.live_handle(false, deadline).await?;
+        let remote = inode.current_session_handle(false, deadline).await?;
         let op = Op::Lock { inode: inode.id, file: file.id, lock, wait: permit.is_some() };
         let cluster = &self.shared.cluster;
-        let send = || cluster.mutate_until(op, Some(remote.epoch), deadline, Some(LOCKED));
+        let send =
+            || cluster.mutate_without_retry_for(op, Some(remote.epoch), deadline, Some(LOCKED));
         if lock.mode == LockMode::Unlock {
             let sent = locks.next_number();
             match send().await {
@@ -136,7 +139,7 @@ impl FileSystem {
     }
 
     /// Records, in memory and in the journal, that `locker` may hold a lock on the file.
-    fn note_lock(&self, file: &OpenFile, locker: Locker) -> Note {
+    fn note_lock(&self, file: &OpenFile, locker: LockHolder) -> Note {
         let record = Record::Locker { file: locker.file, owner: locker.owner };
         let entry = || Some(self.shared.cluster.journal.as_ref()?.add(&record));
         self.shared.locks.note(file.inode.id, locker, entry)
@@ -153,17 +156,17 @@ impl FileSystem {
 
     /// Releases all locks of an owner that closes an open file. Sends nothing if there are none.
     pub async fn unlock_all(&self, handle: FileHandle, owner: u64) -> Result<()> {
-        self.lock(handle, nothing(owner), false).await.map(drop)
+        self.lock(handle, whole_file_unlock(owner), false).await.map(drop)
     }
 
     /// Tells the leader that a descriptor of a file with locks was closed, and may have been the
     /// last one (R74). The last close ends the locks that belong to the open file (flock,
     /// F_OFD_SETLK), but the kernel reports that close late. So until [`Self::release`], another
     /// client's attempt to lock the file waits for a moment instead of failing.
-    pub async fn closing(&self, handle: FileHandle) -> Result<()> {
+    pub async fn announce_possible_last_close(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         let inode = file.inode.id;
-        if self.shared.locks.has_file(inode, file.id) {
+        if self.shared.locks.has_locks_through_file(inode, file.id) {
             self.shared.cluster.query(Query::Closing(inode)).await?;
         }
         Ok(())
@@ -183,7 +186,7 @@ impl FileSystem {
                 while let Some(cluster) = cluster.upgrade().filter(|c| !c.session.is_closed())
                     && cluster.mutate(op.clone(), Some(epoch)).await.is_err_and(|e| e.is_outage())
                 {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(LOCK_RETRY_PAUSE).await;
                 }
             });
         }

@@ -31,7 +31,7 @@ impl FileSystem {
         new: NewFile,
         object: &NewObject,
     ) -> Result<Attr> {
-        self.name_as(handle, parent, name, new, Some(object)).await
+        self.name_tmpfile(handle, parent, name, new, Some(object)).await
     }
 
     /// Creates an implied directory: one that exists only because S3 keys have it as a prefix.
@@ -44,7 +44,7 @@ impl FileSystem {
         owner: Owner,
     ) -> Result<Attr> {
         let op = Op::Imply { parent, name: name.to_vec(), mode, uid: owner.uid, gid: owner.gid };
-        self.shared.attr_op(op).await
+        self.shared.mutate_for_attr(op).await
     }
 
     /// Handles an S3 DELETE: removes a file's name, or a directory's marker object, as `what` says.

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 /// After the metadata plane has refused inline data for lack of space, files go to the data nodes
 /// for this time.
-const FULL_PAUSE: Duration = Duration::from_secs(1);
+const INLINE_TABLE_FULL_BACKOFF: Duration = Duration::from_secs(1);
 
 impl FileSystem {
     /// Creates a file of at most [`InlineData::BYTES_MAX`] bytes in one step, in the place of an
@@ -42,21 +42,23 @@ impl FileSystem {
         // file, so it always goes to the leader.
         if !wait && !matches!(replace, Replace::Version(..)) {
             let new = New { kind: FileKind::File, mode, uid, gid, inline_data: Some(&data) };
-            let queued = self.queue_in(dir.inode, |core, now| core.make(dir.inode, name, new, now));
+            let queued = self
+                .queue_change_in_dir(dir.inode, |core, now| core.make(dir.inode, name, new, now));
             if let Some(attr) = queued.await? {
                 return Ok(attr);
             }
         }
         let mode = mode & 0o7777;
         let (cluster, kind) = (&self.shared.cluster, usize::from(dir.in_job));
-        let inline_full_until = cluster.queue().inline_full_until[kind];
-        if inline_full_until.is_none_or(|until| until <= Instant::now()) {
+        let inline_table_full_until = cluster.queue().inline_table_full_until[kind];
+        if inline_table_full_until.is_none_or(|until| until <= Instant::now()) {
             let (parent, name, source) =
                 (dir.inode, name.to_vec(), Source::InlineData(InlineData(data.clone())));
             let op = Op::Publish(Publish { replace, parent, name, mode, uid, gid, source });
-            match self.shared.attr_op(op).await {
+            match self.shared.mutate_for_attr(op).await {
                 Err(ClientError::Fs(FsError::TooLarge)) => {
-                    cluster.queue().inline_full_until[kind] = Some(Instant::now() + FULL_PAUSE);
+                    cluster.queue().inline_table_full_until[kind] =
+                        Some(Instant::now() + INLINE_TABLE_FULL_BACKOFF);
                 }
                 result => return result,
             }

@@ -15,7 +15,7 @@ use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
 impl FileSystem {
     /// Runs `decide`, which tries to queue a change of a name in the directory `dir`. May ask the
     /// leader for the directory's delegation first. `None`: the change needs a request.
-    pub(crate) async fn queue_in(
+    pub(crate) async fn queue_change_in_dir(
         &self,
         dir: InodeId,
         mut decide: impl FnMut(&mut Core, Now) -> Decided,
@@ -35,7 +35,7 @@ impl FileSystem {
 
     /// Creates a directory or a symbolic link in a delegated directory, without a request. `None`:
     /// the caller must send a request.
-    pub(crate) async fn queue_new(
+    pub(crate) async fn queue_mkdir_or_symlink(
         &self,
         parent: InodeId,
         name: &[u8],
@@ -44,7 +44,10 @@ impl FileSystem {
         match replayed_inode() {
             Some(inode) => self.shared.getattr(inode).await.map(Some),
             None if !self.queues_changes() => Ok(None),
-            None => self.queue_in(parent, |core, now| core.make(parent, name, new, now)).await,
+            None => {
+                self.queue_change_in_dir(parent, |core, now| core.make(parent, name, new, now))
+                    .await
+            }
         }
     }
 
@@ -67,16 +70,16 @@ impl FileSystem {
         let Owner { uid, gid } = owner;
         let (new, mut file) =
             (New { kind: FileKind::File, mode, uid, gid, inline_data: None }, None);
-        let made = self.queue_in(parent, |core, now| {
+        let made = self.queue_change_in_dir(parent, |core, now| {
             let decided = core.make(parent, name, new, now);
             // The open file is registered under the queue's lock. Otherwise the directory's
             // delegation could be returned before the file is known to need a handle.
             if let Decided::Made(attr) = &decided {
-                let inode = self.attach(attr, attr.lineage);
+                let inode = self.attach_open_inode(attr, attr.lineage);
                 {
                     let mut state = inode.state();
-                    (state.made_in, state.is_new) = (Some(parent), true);
-                    state.buffer.keep_first_write();
+                    (state.created_in_delegated_dir, state.is_new) = (Some(parent), true);
+                    state.buffer.disable_early_first_write();
                 }
                 let phase = Phase::Queued { awaits_inline_data: true };
                 let (handle, attr) = self.register_file(self.shared.new_file(true), inode, phase);
@@ -85,7 +88,7 @@ impl FileSystem {
             decided
         });
         made.await?;
-        Ok(file.map(|file| self.save_file(file)))
+        Ok(file.map(|file| self.journal_open_file(file)))
     }
 
     /// Removes an entry of a delegated directory without a request: an empty directory if `is_dir`,
@@ -99,12 +102,16 @@ impl FileSystem {
         let is_open = |inode| self.shared.inode(inode).is_some();
         let remove = |core: &mut Core, now| core.remove(parent, name, is_dir, is_open, now);
         Ok(replayed_inode().is_some()
-            || self.queues_changes() && self.queue_in(parent, remove).await?.is_some())
+            || self.queues_changes() && self.queue_change_in_dir(parent, remove).await?.is_some())
     }
 
     /// Changes the mode, owner or times of an inode in a delegated directory, without a request.
     /// `None`: the caller must send a request.
-    pub(crate) async fn queue_set(&self, inode: InodeId, set: &SetAttr) -> Result<Option<Attr>> {
+    pub(crate) async fn queue_setattr(
+        &self,
+        inode: InodeId,
+        set: &SetAttr,
+    ) -> Result<Option<Attr>> {
         if !self.queues_changes() {
             return Ok(None);
         }

@@ -12,16 +12,16 @@ use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::connection::cluster::{Cluster, JournalSetup};
 use crate::connection::sender::check_nothing_dropped;
-use crate::journal::batches::BatchCopy;
+use crate::journal::batches::JournaledBatch;
 use crate::journal::call::SystemCall;
-use crate::journal::file::{Entry, Inherited};
+use crate::journal::file::{Entry, InheritedJournal};
 use crate::journal::saved::{Purpose, Record, SavedFile, SavedInode, SavedSession};
 use crate::journal::sequence::Ticket;
-use crate::open::append::Claim;
-use crate::open::buffer::JournalCopy;
+use crate::open::append::AppendClaim;
+use crate::open::buffer::JournaledSegment;
 use crate::open::file::FileHandle;
 use crate::open::inode::{InodeState, OpenInode, SessionHandle};
-use crate::open::owners::Locker;
+use crate::open::owners::LockHolder;
 use crate::open::phase::Phase;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{HandleId, InodeId, Sequence};
@@ -38,9 +38,9 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of requests in flight while a new server process takes over a dead server's
 /// session.
-const AT_ONCE: usize = 64;
+const TAKEOVER_REQUESTS_IN_FLIGHT_MAX: usize = 64;
 /// Pause before a failed attempt to take over the session is repeated.
-const PAUSE: Duration = Duration::from_millis(200);
+const TAKEOVER_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// What a mount's new server process knows of its dead predecessor: the input of
 /// [`FileSystem::take_over`].
@@ -48,7 +48,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 pub struct Takeover {
     /// The journal, with the records that the previous server process has left. If there are none,
     /// the client opens a new session.
-    pub inherited: Inherited,
+    pub inherited: InheritedJournal,
     /// The system calls that the previous server process had not answered, and that the kernel has
     /// sent again. They must not run before the takeover is done.
     pub repeated: Vec<Arc<SystemCall>>,
@@ -60,13 +60,13 @@ pub struct Takeover {
 /// The journal records that belong to one open inode: its open files, its state and its buffered
 /// segments.
 #[derive(Default)]
-struct Records {
+struct InodeRecords {
     files: Vec<(SavedFile, Entry)>,
     inode: Option<(SavedInode, Entry)>,
-    copies: Vec<JournalCopy>,
+    segments: Vec<JournaledSegment>,
     /// Set if the leader has applied a commit that the inode's journal record still shows as
     /// pending: the number of changes in that commit.
-    committed: Option<u64>,
+    committed_change_count: Option<u64>,
 }
 
 /// All records that the previous server process has left in the journal, sorted by kind.
@@ -76,11 +76,11 @@ struct RecordsByKind {
     addresses: Vec<String>,
     tickets: Vec<(Sequence, Purpose, Entry)>,
     /// The journaled batches of queued changes, by batch number.
-    batches: BTreeMap<u64, BatchCopy>,
+    batches: BTreeMap<u64, JournaledBatch>,
     changes_lost: BTreeMap<u64, Entry>,
-    inodes: BTreeMap<u64, Records>,
+    inodes: BTreeMap<u64, InodeRecords>,
     /// The lock owners of each open file, by the file's number.
-    lockers: HashMap<u64, Vec<(u64, Entry)>>,
+    lock_owners_by_file: HashMap<u64, Vec<(u64, Entry)>>,
 }
 
 /// What the metadata plane knows of the session and its files.
@@ -94,7 +94,7 @@ struct LeaderState {
 }
 
 impl RecordsByKind {
-    fn of(inherited: Inherited) -> Self {
+    fn of(inherited: InheritedJournal) -> Self {
         let mut all = Self::default();
         for (record, entry) in inherited.records {
             match record {
@@ -104,7 +104,7 @@ impl RecordsByKind {
                 Record::Ticket(sequence, purpose) => all.tickets.push((sequence, purpose, entry)),
                 Record::File(saved) => all.inode(saved.number).files.push((saved, entry)),
                 Record::Locker { file, owner } => {
-                    all.lockers.entry(file).or_default().push((owner, entry))
+                    all.lock_owners_by_file.entry(file).or_default().push((owner, entry))
                 }
                 Record::Inode(saved) => {
                     let records = all.inode(saved.number);
@@ -112,11 +112,15 @@ impl RecordsByKind {
                 }
                 Record::Segment(saved) => {
                     let extent = inherited.journal.extent(saved.extent);
-                    all.inode(saved.number).copies.push(JournalCopy { saved, entry, extent });
+                    all.inode(saved.number).segments.push(JournaledSegment {
+                        saved,
+                        entry,
+                        extent,
+                    });
                 }
                 Record::Batch(saved) => {
                     let extent = inherited.journal.extent(saved.extent);
-                    all.batches.insert(saved.number, BatchCopy::of(saved, entry, extent));
+                    all.batches.insert(saved.number, JournaledBatch::of(saved, entry, extent));
                 }
                 Record::ChangesLost(ended) => drop(all.changes_lost.insert(ended, entry)),
                 Record::Note(_) | Record::LongNote { .. } => {}
@@ -128,7 +132,7 @@ impl RecordsByKind {
         all
     }
 
-    fn inode(&mut self, number: u64) -> &mut Records {
+    fn inode(&mut self, number: u64) -> &mut InodeRecords {
         self.inodes.entry(number).or_default()
     }
 }
@@ -184,7 +188,7 @@ impl FileSystem {
                 }
                 Err(_) => {}
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(TAKEOVER_RETRY_PAUSE).await;
         };
         let fs = Self::new(&cluster);
         fs.restore(sorted, leader, &repeated);
@@ -216,7 +220,7 @@ impl FileSystem {
             for (id, inode) in copy.read().map_or(Vec::new(), |(_, made)| made) {
                 let Some(call) = calls.get(&id) else { continue };
                 call.prior_effects(|earlier| earlier.queued = Some(inode));
-                copy.keep_for(call);
+                copy.keep_until_reply_to(call);
             }
         }
         // The tickets (sequence numbers in use) of commits are kept until the inodes' journal
@@ -228,7 +232,10 @@ impl FileSystem {
             let made = leader.made.as_mut().map(|made| made.remove(&sequence).flatten());
             match (purpose, made) {
                 (Purpose::Commit { inode, changes }, Some(Some(_))) => {
-                    sorted.inodes.entry(inode).and_modify(|r| r.committed = Some(changes));
+                    sorted
+                        .inodes
+                        .entry(inode)
+                        .and_modify(|r| r.committed_change_count = Some(changes));
                     tickets.push(ticket);
                 }
                 (Purpose::Call(id, effect), made @ (None | Some(Some(_)))) => {
@@ -246,7 +253,13 @@ impl FileSystem {
             }
         }
         let restore = |(number, records)| {
-            self.restore_inode(number, records, &mut sorted.lockers, &mut leader, &calls)
+            self.restore_inode(
+                number,
+                records,
+                &mut sorted.lock_owners_by_file,
+                &mut leader,
+                &calls,
+            )
         };
         let restored: Vec<_> = sorted.inodes.into_iter().filter_map(restore).collect();
         drop(tickets);
@@ -263,13 +276,13 @@ impl FileSystem {
         // data node that all lower sequence numbers are answered, which is wrong until all restored
         // numbers are registered.
         for (inode, ready) in restored {
-            inode.send_all(ready);
+            inode.send_segments(ready);
             // The claim to append at the file's end is returned at once. If server processes kept
             // dying, each would restore the claim as new, and it would never get old enough to be
             // returned.
-            inode.return_end_soon();
+            inode.spawn_append_claim_return();
         }
-        cluster.leased.taken_over();
+        cluster.leased.finish_takeover();
     }
 
     /// Restores one open inode with its files. Returns the inode, and its segments that were in
@@ -277,28 +290,28 @@ impl FileSystem {
     fn restore_inode(
         &self,
         number: u64,
-        records: Records,
-        lockers: &mut HashMap<u64, Vec<(u64, Entry)>>,
+        records: InodeRecords,
+        lock_owners_by_file: &mut HashMap<u64, Vec<(u64, Entry)>>,
         leader: &mut LeaderState,
         calls: &HashMap<u64, &Arc<SystemCall>>,
-    ) -> Option<(Arc<OpenInode>, crate::open::writer::Ready)> {
-        let Records { files, inode: record, mut copies, committed } = records;
+    ) -> Option<(Arc<OpenInode>, crate::open::writer::SendableSegments)> {
+        let InodeRecords { files, inode: record, mut segments, committed_change_count } = records;
         let cluster = &self.shared.cluster;
         let (_, epoch) = cluster.session.current();
         let SavedFile { inode: id, lineage, .. } = files.first()?.0;
         let mut saved = record.as_ref().map(|(saved, _)| saved.clone()).unwrap_or_default();
         let found = leader.attrs.get(&id).filter(|attr| attr.lineage == lineage);
-        if let Some(changes) = committed {
-            saved.forget(changes);
+        if let Some(changes) = committed_change_count {
+            saved.clear_committed_changes(changes);
         }
         saved.stale |= found.is_none();
         let attr = found.cloned().unwrap_or_else(|| Attr::blank(id, FileKind::File));
         // If the session has expired, no data node can say whether a write that was already sent
         // was applied (R20). Such a write counts as lost.
         let is_unknown =
-            |copy: &JournalCopy| leader.made.is_none() && copy.saved.sequence.is_some();
-        let has_changes = !copies.is_empty() || !saved.ends.is_empty();
-        let is_lost = copies.iter().any(is_unknown) || saved.stale && has_changes;
+            |copy: &JournaledSegment| leader.made.is_none() && copy.saved.sequence.is_some();
+        let has_changes = !segments.is_empty() || !saved.ends.is_empty();
+        let is_lost = segments.iter().any(is_unknown) || saved.stale && has_changes;
         if saved.stale {
             (saved.ends, saved.mtime, saved.set) = Default::default();
         }
@@ -309,14 +322,14 @@ impl FileSystem {
             state.restore(&saved, calls);
             state.opens = files.len();
             if is_lost {
-                state.fail(ClientError::UnsyncedLost);
+                state.record_write_failure(ClientError::UnsyncedLost);
             }
-            let lost: Vec<JournalCopy> =
-                copies.extract_if(.., |c| saved.stale || is_unknown(c)).collect();
+            let lost: Vec<JournaledSegment> =
+                segments.extract_if(.., |c| saved.stale || is_unknown(c)).collect();
             let (end, now) = (saved.buffer_end, Instant::now());
-            let inherited = state.buffer.inherit(copies, end, &cluster.data_sequences, now);
+            let inherited = state.buffer.inherit(segments, end, &cluster.data_sequences, now);
             let (ready, bytes) = inherited.unwrap_or_else(|_| {
-                state.fail(ClientError::UnsyncedLost);
+                state.record_write_failure(ClientError::UnsyncedLost);
                 Default::default()
             });
             self.shared.write_budget.take(bytes);
@@ -329,19 +342,23 @@ impl FileSystem {
         // The previous process may have claimed the file's end for appending. The client assumes
         // so, in order to return the claim, which would otherwise block other writers.
         if handles.range(of_inode.clone()).any(|(_, handle)| handle.write) {
-            inode.state().end_claim = Some(Claim::of_open(epoch, true));
+            inode.state().append_claim = Some(AppendClaim::of_open(epoch, true));
         }
         let mut files = files;
-        files.sort_by_key(|(saved, _)| !FileHandle(saved.file).writes());
+        files.sort_by_key(|(saved, _)| !FileHandle(saved.file).is_for_writing());
         for (saved, entry) in files {
             let file = FileHandle(saved.file);
             let fitting = handles.range(of_inode.clone()).filter(|(_, h)| h.lineage == lineage);
-            let best = fitting.min_by_key(|(_, h)| h.write != file.writes()).map(|(key, _)| *key);
+            let best =
+                fitting.min_by_key(|(_, h)| h.write != file.is_for_writing()).map(|(key, _)| *key);
             let handle = best.and_then(|key| handles.remove(&key));
-            let may_be_leased = handle.is_none() && leader.made.is_some() && !file.writes();
+            let may_be_leased = handle.is_none() && leader.made.is_some() && !file.is_for_writing();
             let open_lease = may_be_leased.then(|| cluster.leased.inherit_open_lease(id));
-            let remote =
-                handle.map(|h| SessionHandle { handle: h.handle, epoch, write: file.writes() });
+            let remote = handle.map(|h| SessionHandle {
+                handle: h.handle,
+                epoch,
+                write: file.is_for_writing(),
+            });
             let phase = remote
                 .map(Phase::Handle)
                 .or(open_lease.map(Phase::Leased))
@@ -350,8 +367,8 @@ impl FileSystem {
             let file = self.file(file).ok()?;
             file.seen_failures.store(saved.seen_failures, Ordering::Release);
             file.entry.get_or_init(|| entry);
-            for (owner, entry) in lockers.remove(&saved.file).unwrap_or_default() {
-                self.shared.locks.note(id, Locker { owner, file: file.id }, || Some(entry));
+            for (owner, entry) in lock_owners_by_file.remove(&saved.file).unwrap_or_default() {
+                self.shared.locks.note(id, LockHolder { owner, file: file.id }, || Some(entry));
             }
         }
         if !saved.stale {
@@ -362,25 +379,26 @@ impl FileSystem {
 
     /// Whether a previous server process of the mount has opened this handle, but has left no
     /// record of it in the journal.
-    pub fn is_orphan(&self, file: FileHandle) -> bool {
+    pub fn is_unjournaled_open_file(&self, file: FileHandle) -> bool {
         file.0 < self.shared.first_number && self.file(file).is_err()
     }
 
     /// Opens a file again under its old handle, if the previous server process has left no journal
-    /// record of it ([`Self::is_orphan`]). The file's locks are lost. If the handle is for writing,
-    /// its next write or fsync reports that unsynced writes were lost. Two calls of this function
-    /// must not run at the same time.
-    pub async fn adopt(&self, file: FileHandle, inode: InodeId) -> Result<()> {
-        if !self.is_orphan(file) {
+    /// record of it ([`Self::is_unjournaled_open_file`]). The file's locks are lost. If the handle
+    /// is for writing, its next write or fsync reports that unsynced writes were lost. Two calls of
+    /// this function must not run at the same time.
+    pub async fn reopen_unjournaled_file(&self, file: FileHandle, inode: InodeId) -> Result<()> {
+        if !self.is_unjournaled_open_file(file) {
             return Ok(());
         }
-        let op = Op::Open { inode, open: OpenMode { write: file.writes(), truncate: false } };
+        let op =
+            Op::Open { inode, open: OpenMode { write: file.is_for_writing(), truncate: false } };
         let (reply, epoch) = self.shared.cluster.mutate(op, None).await?;
-        let opened = self.opened_as(file, reply, epoch)?;
-        if file.writes() {
-            self.file(file)?.inode.state().fail(ClientError::UnsyncedLost);
+        let opened = self.register_opened_as(file, reply, epoch)?;
+        if file.is_for_writing() {
+            self.file(file)?.inode.state().record_write_failure(ClientError::UnsyncedLost);
         }
-        self.save_file(opened);
+        self.journal_open_file(opened);
         Ok(())
     }
 }
@@ -388,7 +406,7 @@ impl FileSystem {
 impl SavedInode {
     /// Clears the times and attributes that a successful commit of the first `changes` changes has
     /// included. The end offsets of writes stay, because committing them twice does no harm.
-    fn forget(&mut self, changes: u64) {
+    fn clear_committed_changes(&mut self, changes: u64) {
         if self.last_set <= changes {
             self.set = Default::default();
         }
@@ -411,7 +429,7 @@ impl InodeState {
             (saved.lock_epoch, saved.stale, saved.is_write_through);
         self.failures = saved.failures;
         self.failure = (saved.failures > 0).then_some(ClientError::UnsyncedLost);
-        if self.uncommitted() {
+        if self.has_uncommitted_changes() {
             self.note_uncommitted();
         }
         for (id, offset) in &saved.writers {
@@ -425,7 +443,7 @@ impl InodeState {
 
 /// Sends the batches of queued changes that the previous server process has left in the journal.
 /// The metadata log applies each batch at most once.
-async fn send_again(cluster: &Cluster, sorted: &RecordsByKind) -> Result<()> {
+async fn resend_journaled_batches(cluster: &Cluster, sorted: &RecordsByKind) -> Result<()> {
     let (shared, (session, _)) = (&cluster.shared, cluster.shared.session.current());
     let ended = sorted.changes_lost.keys().next_back();
     for copy in sorted.batches.values().filter(|copy| Some(&copy.saved.number) > ended) {
@@ -468,15 +486,20 @@ async fn fetch_leader_state(cluster: &Cluster, sorted: &RecordsByKind) -> Result
             ))
         };
         let cancels = Vec::from_iter(sequences.into_iter().map(cancel));
-        leader.made = Some(stream::iter(cancels).buffer_unordered(AT_ONCE).try_collect().await?);
-        send_again(cluster, sorted).await?;
+        leader.made = Some(
+            stream::iter(cancels)
+                .buffer_unordered(TAKEOVER_REQUESTS_IN_FLIGHT_MAX)
+                .try_collect()
+                .await?,
+        );
+        resend_journaled_batches(cluster, sorted).await?;
         // All requests of the previous process are now applied or cancelled, so the list of the
         // session's handles can't change while it is read.
         for shard in 0..shared.meta.shards() {
             let mut after = None;
             loop {
                 let QueryReply::Handles(page) =
-                    shared.query_as(session, Query::Handles { shard, after }).await?
+                    shared.query_in_session(session, Query::Handles { shard, after }).await?
                 else {
                     return Err(ClientError::Metadata("no handles in the reply".into()));
                 };
@@ -506,20 +529,21 @@ async fn fetch_leader_state(cluster: &Cluster, sorted: &RecordsByKind) -> Result
             }
         }
     } else {
-        send_again(cluster, sorted).await?;
+        resend_journaled_batches(cluster, sorted).await?;
     }
-    let attr = async |inode| match shared.query_as(session, Query::GetAttr(inode)).await {
+    let attr = async |inode| match shared.query_in_session(session, Query::GetAttr(inode)).await {
         Ok(QueryReply::Attr(attr) | QueryReply::Leased(Some(attr), _)) => Ok(Some((inode, attr))),
         Err(e) if e.is_outage() => Err(e),
         _ => Ok(None),
     };
     let inodes = sorted.inodes.values().filter_map(|records| Some(records.files.first()?.0.inode));
-    let attrs = stream::iter(Vec::from_iter(inodes.map(attr))).buffer_unordered(AT_ONCE);
+    let attrs = stream::iter(Vec::from_iter(inodes.map(attr)))
+        .buffer_unordered(TAKEOVER_REQUESTS_IN_FLIGHT_MAX);
     leader.attrs = attrs.try_collect::<Vec<_>>().await?.into_iter().flatten().collect();
     if shared.synthetic.is_some() {
         // Fails if the token has expired meanwhile. The refusals above would then be caused by the
         // token, and would not mean that the files are gone.
-        shared.query_as(session, Query::Rights(None)).await?;
+        shared.query_in_session(session, Query::Rights(None)).await?;
     }
     match shared.session.current().1 == epoch {
         true => Ok(leader),

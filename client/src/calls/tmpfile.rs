@@ -15,7 +15,7 @@ use ebb_metaplane_protocol::{FsError, Op};
 
 /// Maximum number of times that a tmpfile is copied to another metadata shard, if its target
 /// directory keeps moving between shards.
-const COPIES_MAX: usize = 8;
+const CROSS_SHARD_COPIES_MAX: usize = 8;
 
 /// The options for a file that appears complete in one step: mode, owner, and what it may replace.
 #[derive(Clone, Copy, Debug)]
@@ -35,7 +35,7 @@ impl FileSystem {
     /// `dir` and `name` choose the file's metadata shard. They should be where the file will get
     /// its name, or the name of a directory that is created later and will contain the file.
     pub async fn begin_file(&self, dir: &Attr, name: &[u8]) -> Result<OpenedFile> {
-        self.reserve(Purpose::of(dir), dir.inode, name).await
+        self.reserve_tmpfile(Purpose::of(dir), dir.inode, name).await
     }
 
     /// Gives a file of [`Self::begin_file`] its name, after everything written is durable. Other
@@ -48,12 +48,12 @@ impl FileSystem {
         name: &[u8],
         new: NewFile,
     ) -> Result<Attr> {
-        self.name_as(handle, parent, name, new, None).await
+        self.name_tmpfile(handle, parent, name, new, None).await
     }
 
     /// Like [`Self::name_file`]. `object` has the etag and the headers of a PUT through the
     /// gateway.
-    pub(crate) async fn name_as(
+    pub(crate) async fn name_tmpfile(
         &self,
         handle: FileHandle,
         parent: InodeId,
@@ -61,19 +61,19 @@ impl FileSystem {
         new: NewFile,
         object: Option<&NewObject>,
     ) -> Result<Attr> {
-        let mut named = self.publish(handle, parent, name, new, object).await;
+        let mut named = self.publish_tmpfile(handle, parent, name, new, object).await;
         let shard = |file| of_inode(file, self.shared.cluster.meta.shards());
         let mut refused = self.inode_of(handle)?;
         // EXDEV means that the directory is in another metadata shard than the tmpfile. Then the
         // file is copied to a tmpfile in that shard, and the copy gets the name.
-        for _ in 0..COPIES_MAX {
+        for _ in 0..CROSS_SHARD_COPIES_MAX {
             let Err(ClientError::Fs(FsError::CrossDevice)) = named else { break };
-            let copy = self.reserve(Purpose::Bucket, parent, name).await?;
+            let copy = self.reserve_tmpfile(Purpose::Bucket, parent, name).await?;
             let has_moved = shard(copy.attr.inode) != shard(refused);
             refused = copy.attr.inode;
             if has_moved {
                 named = match Box::pin(self.copy_content(handle, copy.handle)).await {
-                    Ok(_) => self.publish(copy.handle, parent, name, new, object).await,
+                    Ok(_) => self.publish_tmpfile(copy.handle, parent, name, new, object).await,
                     Err(e) => Err(e),
                 };
             }
@@ -87,7 +87,7 @@ impl FileSystem {
         named
     }
 
-    async fn publish(
+    async fn publish_tmpfile(
         &self,
         handle: FileHandle,
         parent: InodeId,
@@ -106,7 +106,7 @@ impl FileSystem {
             Op::Publish(Publish { replace, parent, name, mode, uid, gid, source })
         };
         let deadline = self.shared.cluster.deadline();
-        let one = crate::base::deadline::lock_until(&inode.committing, deadline).await?;
+        let one = crate::base::deadline::lock_until(&inode.commit_lock, deadline).await?;
         {
             let (mut state, now) = (inode.state(), crate::base::now());
             state.set.atime.get_or_insert(TimeChange::At(now));
@@ -115,10 +115,15 @@ impl FileSystem {
         inode.commit_as(&op_of, deadline).await?;
         drop(one);
         inode.flush_if_write_through().await?;
-        Ok(inode.state().effective())
+        Ok(inode.state().effective_attr())
     }
 
-    async fn reserve(&self, purpose: Purpose, dir: InodeId, name: &[u8]) -> Result<OpenedFile> {
+    async fn reserve_tmpfile(
+        &self,
+        purpose: Purpose,
+        dir: InodeId,
+        name: &[u8],
+    ) -> Result<OpenedFile> {
         let cluster = &self.shared.cluster;
         let op = Op::Reserve { purpose, shard: of_place(dir, name, cluster.meta.shards()), dir };
         let flags = OpenFlags { write: true, ..OpenFlags::default() };
@@ -144,6 +149,6 @@ impl FileSystem {
             Ok(attr) => file.attr = attr,
             Err(e) => return self.release(file.handle).await.and(Err(e)),
         }
-        Ok(self.save_file(file))
+        Ok(self.journal_open_file(file))
     }
 }

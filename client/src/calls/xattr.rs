@@ -66,7 +66,7 @@ impl FileSystem {
     ) -> Result<Attr> {
         check_name(name)?;
         let op = Op::SetXattr { inode, name: name.to_vec(), value, how };
-        self.shared.attr_op(op).await
+        self.shared.mutate_for_attr(op).await
     }
 
     /// Whether cached attributes show that the inode has no extended attributes, so that no request
@@ -78,9 +78,9 @@ impl FileSystem {
             // While this client writes the file, the open inode's attributes are trusted for a
             // short time, even without a lease.
             let own = state.can_defer_attrs()
-                && !state.attr_is_old
-                && state.attr_at.elapsed() < ATTR_AGE_MAX;
-            if own && !state.known().xattrs {
+                && !state.is_attr_outdated
+                && state.attr_fetched_at.elapsed() < ATTR_AGE_MAX;
+            if own && !state.last_known_attr().xattrs {
                 return true;
             }
         }

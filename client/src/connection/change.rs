@@ -2,7 +2,7 @@
 
 use crate::Result;
 use crate::base::error::{ClientError, unexpected};
-use crate::connection::cluster::{Shared, wait_again};
+use crate::connection::cluster::{Shared, pause_before_retry};
 use crate::journal::call::{SystemCall, begin_effect, effect_of};
 use crate::journal::saved::Purpose;
 use crate::journal::sequence::Ticket;
@@ -19,20 +19,20 @@ use tracing::Instrument;
 
 /// Timeout for the flush of a write-through file. The leader gives up much earlier, unless the
 /// upload makes progress.
-const STORE_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
+const WRITE_THROUGH_FLUSH_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 /// While the client waits for the S3 flush of a write-through file, it checks at this interval that
 /// the metadata plane still answers.
-const STORE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const WRITE_THROUGH_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause before the request to flush a write-through file is repeated, for example while the file
 /// moves between metadata shards.
-const STORE_PAUSE: Duration = Duration::from_millis(50);
+const WRITE_THROUGH_RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// The options for sending one change to the metadata plane. See [`Shared::mutate_until`] for the
-/// fields.
+/// The options for sending one change to the metadata plane. See
+/// [`Shared::mutate_without_retry_for`] for the fields.
 #[derive(Clone, Copy)]
-pub(crate) struct Sending {
+pub(crate) struct SendOptions {
     pub(crate) purpose: Purpose,
-    pub(crate) same_session: Option<u64>,
+    pub(crate) required_session_epoch: Option<u64>,
     pub(crate) deadline: Instant,
     pub(crate) reason: Option<&'static str>,
 }
@@ -42,34 +42,39 @@ impl Shared {
     /// the session in which the change was made. After the reply `Again`, the change is sent again
     /// with the same sequence number: either it was not made, or its reply is still held back (a
     /// truncate, R14). If the session has expired, the change is sent in a new session, unless
-    /// `same_session` is set because the change names a handle of the old session.
-    pub(crate) async fn mutate(&self, op: Op, same_session: Option<u64>) -> Result<(OpReply, u64)> {
-        self.mutate_by(op, same_session, self.deadline()).await
+    /// `required_session_epoch` is set because the change names a handle of the old session.
+    pub(crate) async fn mutate(
+        &self,
+        op: Op,
+        required_session_epoch: Option<u64>,
+    ) -> Result<(OpReply, u64)> {
+        self.mutate_with_deadline(op, required_session_epoch, self.deadline()).await
     }
 
     /// Like [`Self::mutate`], with a deadline that the caller shares among several calls.
-    pub(crate) async fn mutate_by(
+    pub(crate) async fn mutate_with_deadline(
         &self,
         op: Op,
-        same_session: Option<u64>,
+        required_session_epoch: Option<u64>,
         deadline: Instant,
     ) -> Result<(OpReply, u64)> {
-        self.mutate_until(op, same_session, deadline, None).await
+        self.mutate_without_retry_for(op, required_session_epoch, deadline, None).await
     }
 
-    /// Like [`Self::mutate_by`], but if the leader replies `Again` (retry later) with the text
-    /// `reason`, that reply is returned as an error instead of being retried.
+    /// Like [`Self::mutate_with_deadline`], but if the leader replies `Again` (retry later) with
+    /// the text `reason`, that reply is returned as an error instead of being retried.
     #[boxed]
-    pub(crate) async fn mutate_until(
+    pub(crate) async fn mutate_without_retry_for(
         &self,
         op: Op,
-        same_session: Option<u64>,
+        required_session_epoch: Option<u64>,
         deadline: Instant,
         reason: Option<&'static str>,
     ) -> Result<(OpReply, u64)> {
         let effect = effect_of(&op);
         let locks = matches!(&op, Op::Lock { lock, .. } if lock.mode != LockMode::Unlock);
-        let mut how = Sending { purpose: Purpose::Repeatable, same_session, deadline, reason };
+        let mut how =
+            SendOptions { purpose: Purpose::Repeatable, required_session_epoch, deadline, reason };
         let Some(call) = SystemCall::current().filter(|_| effect.is_some() || locks) else {
             return self.send_change(&mut self.ticket(how.purpose), &op, how).await;
         };
@@ -82,7 +87,7 @@ impl Shared {
         let mut ticket = match earlier {
             None => begin_effect().map(|()| self.ticket(how.purpose))?,
             Some(ticket) => {
-                how.same_session = Some(epoch);
+                how.required_session_epoch = Some(epoch);
                 ticket.ok_or(ClientError::OutcomeLost(RequestId::of_read(session)))?
             }
         };
@@ -111,18 +116,18 @@ impl Shared {
         let request = Request::Admin(AdminCall::Store { inode });
         let watch = async {
             loop {
-                tokio::time::sleep(STORE_POLL_INTERVAL).await;
+                tokio::time::sleep(WRITE_THROUGH_POLL_INTERVAL).await;
                 self.query(Query::IsWriteThrough(inode)).await?;
             }
         };
         let store = async {
             loop {
                 let sent = std::time::Instant::now();
-                let called = self.meta.call(&request, STORE_TIMEOUT).await;
+                let called = self.meta.call(&request, WRITE_THROUGH_FLUSH_TIMEOUT).await;
                 self.counters.s3_stores.add(sent, 0);
                 match called? {
                     Response::Admin(Err(FsError::Again { .. } | FsError::Elsewhere { .. })) => {
-                        tokio::time::sleep(STORE_PAUSE).await;
+                        tokio::time::sleep(WRITE_THROUGH_RETRY_PAUSE).await;
                     }
                     Response::Admin(reply) => return Ok(reply.map(drop)?),
                     other => return Err(unexpected(&other)),
@@ -161,7 +166,7 @@ impl Shared {
                 match self.meta.shard(shard).call(&request, deadline.left()).await? {
                     Response::Op(Ok(reply)) | Response::Leased(reply, _) => break Some(reply),
                     Response::Op(Err(e @ (FsError::Again { .. } | FsError::ShuttingDown))) => {
-                        wait_again(deadline, e).await?;
+                        pause_before_retry(deadline, e).await?;
                     }
                     Response::Op(Err(e @ FsError::SessionExpired)) => return Err(e.into()),
                     Response::Op(Err(_)) => break None,
@@ -179,7 +184,7 @@ impl Shared {
         &self,
         ticket: &mut Ticket,
         op: &Op,
-        how: Sending,
+        how: SendOptions,
     ) -> Result<(OpReply, u64)> {
         if let Some(refusal) = self.synthetic.as_ref().and_then(|synthetic| synthetic.refusal(op)) {
             return Err(refusal.into());
@@ -199,11 +204,11 @@ impl Shared {
         &self,
         ticket: &mut Ticket,
         op: &Op,
-        how: Sending,
+        how: SendOptions,
         forgotten: &mut Forgotten,
         in_doubt: &mut Option<RequestId>,
     ) -> Result<(OpReply, u64)> {
-        let Sending { purpose, same_session, deadline, reason } = how;
+        let SendOptions { purpose, required_session_epoch, deadline, reason } = how;
         // The request's start time is taken before the wait for queued changes. If more changes are
         // queued during that wait, the cache then refuses the reply, which may lack them.
         let asked = self.leased.begin_query();
@@ -215,7 +220,7 @@ impl Shared {
         }
         loop {
             let (session, epoch) = self.session.current();
-            if same_session.is_some_and(|wanted| wanted != epoch) {
+            if required_session_epoch.is_some_and(|wanted| wanted != epoch) {
                 return Err(FsError::SessionExpired.into());
             }
             let request = Request::Mutate {
@@ -263,7 +268,7 @@ impl Shared {
                     if waits_for_delegation && in_doubt.is_none() && !op.touches().is_rename() {
                         *ticket = self.ticket(purpose);
                     }
-                    wait_again(deadline, e).await.map_err(|e| e.of_request(id))?;
+                    pause_before_retry(deadline, e).await.map_err(|e| e.of_request(id))?;
                 }
                 // The inode kept moving between metadata shards, and no shard has made the change.
                 // So it is safe to retry with a new sequence number.
@@ -275,7 +280,7 @@ impl Shared {
                     // After the session has expired, no server remembers whether an unanswered
                     // attempt was applied. Repeating the change could undo what other clients did
                     // since, so the call fails.
-                    if doubt && same_session.is_none() && !op.touches().is_private {
+                    if doubt && required_session_epoch.is_none() && !op.touches().is_private {
                         return Err(ClientError::OutcomeLost(id));
                     }
                     if Instant::now() >= deadline {

@@ -6,14 +6,14 @@ use crate::base::error::{ClientError, unexpected};
 use crate::base::stats::Counters;
 use crate::connection::map::MapCache;
 use crate::connection::pool::Pool;
-use crate::connection::queue::Batches;
+use crate::connection::queue::BatchQueue;
 use crate::connection::session::Session;
 use crate::connection::synthetic_dirs::SyntheticDirs;
 use crate::connection::watch::watch;
-use crate::journal::call::unless_aborted;
+use crate::journal::call::unless_interrupted_before_effect;
 use crate::journal::file::Journal;
 use crate::journal::saved::SavedSession;
-use crate::journal::sequence::{Sequencer, first_number};
+use crate::journal::sequence::{SequenceAllocator, first_number};
 use crate::known::leased::MetadataCache;
 use crate::lease::Counts as LeaseCounts;
 use async_recursion::async_recursion as boxed;
@@ -53,13 +53,13 @@ pub(crate) struct Shared {
     pub(crate) map: MapCache,
     pub(crate) pool: Pool,
     pub(crate) journal: Option<Arc<Journal>>,
-    pub(crate) meta_sequences: Sequencer,
-    pub(crate) data_sequences: Sequencer,
-    pub(crate) batches: Batches,
+    pub(crate) meta_sequences: SequenceAllocator,
+    pub(crate) data_sequences: SequenceAllocator,
+    pub(crate) batches: BatchQueue,
     /// Attributes and names that are cached under leases.
     pub(crate) leased: Arc<MetadataCache>,
     pub(crate) counters: Counters,
-    watching: OnceLock<JoinHandle<()>>,
+    watch_task: OnceLock<JoinHandle<()>>,
 }
 
 /// The extra arguments for connecting a mount's client, which keeps a journal and may continue a
@@ -75,11 +75,11 @@ pub(crate) struct JournalSetup {
 }
 
 /// All connected clients of this process, so that [`Cluster::close_all`] can close them.
-static ALL: std::sync::Mutex<Vec<Weak<Shared>>> = std::sync::Mutex::new(Vec::new());
+static PROCESS_CLIENTS: std::sync::Mutex<Vec<Weak<Shared>>> = std::sync::Mutex::new(Vec::new());
 
 impl Shared {
     fn stop_watching(&self) {
-        self.watching.get().inspect(|task| task.abort());
+        self.watch_task.get().inspect(|task| task.abort());
     }
 }
 
@@ -141,7 +141,7 @@ impl Cluster {
             me: Weak::clone(me),
             runtime: Handle::current(),
             config,
-            batches: Batches::new(synthetic.is_some(), Arc::clone(&leased), journal.clone()),
+            batches: BatchQueue::new(synthetic.is_some(), Arc::clone(&leased), journal.clone()),
             credential,
             synthetic,
             label: label.to_owned(),
@@ -150,15 +150,15 @@ impl Cluster {
             map,
             pool: Pool::default(),
             journal,
-            meta_sequences: Sequencer::after(used.unwrap_or(0)),
-            data_sequences: Sequencer::after(used.unwrap_or(0)),
+            meta_sequences: SequenceAllocator::after(used.unwrap_or(0)),
+            data_sequences: SequenceAllocator::after(used.unwrap_or(0)),
             leased,
             counters: Counters::default(),
-            watching: OnceLock::new(),
+            watch_task: OnceLock::new(),
         });
-        shared.watching.get_or_init(|| tokio::spawn(watch(Arc::downgrade(&shared))));
+        shared.watch_task.get_or_init(|| tokio::spawn(watch(Arc::downgrade(&shared))));
         if shared.config.is_listed {
-            let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = PROCESS_CLIENTS.lock().unwrap_or_else(PoisonError::into_inner);
             all.retain(|other| other.strong_count() > 0);
             all.push(Arc::downgrade(&shared));
         }
@@ -169,7 +169,8 @@ impl Cluster {
     /// otherwise other clients wait for its directories and locks until the sessions expire.
     #[boxed]
     pub async fn close_all() {
-        let all = std::mem::take(&mut *ALL.lock().unwrap_or_else(PoisonError::into_inner));
+        let all =
+            std::mem::take(&mut *PROCESS_CLIENTS.lock().unwrap_or_else(PoisonError::into_inner));
         let all: Vec<Self> =
             all.iter().filter_map(|s| Some(Self { shared: s.upgrade()? })).collect();
         // Errors are ignored: a session that can't be closed expires by itself.
@@ -230,10 +231,10 @@ impl Cluster {
 
 /// Maximum pause before a retry after the reply `Again`. Also the pause before a retry while S3 is
 /// unavailable.
-const AGAIN_MAX: Duration = Duration::from_secs(1);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long the leader may need to find that S3 is still unavailable. No retry starts with less
 /// time left before the deadline, because its timeout error would blame the leader instead of S3.
-const S3_ATTEMPT: Duration = Duration::from_secs(14);
+const S3_ATTEMPT_DURATION: Duration = Duration::from_secs(14);
 
 impl Shared {
     /// The deadline of a call that begins now.
@@ -267,7 +268,10 @@ impl Shared {
         loop {
             let asked = self.leased.begin_query();
             let session = self.session.current().0;
-            if let Some(reply) = unless_aborted(self.ask(session, &query, deadline)).await? {
+            if let Some(reply) =
+                unless_interrupted_before_effect(self.send_query_once(session, &query, deadline))
+                    .await?
+            {
                 let reply = self.leased.store(asked, &query, reply);
                 self.note_reply(&query, &reply, asked.at());
                 return reply;
@@ -278,10 +282,17 @@ impl Shared {
     /// Sends a query to the leader in the name of `session`, with retries. Unlike [`Self::query`],
     /// this neither reads nor fills the cache.
     #[boxed]
-    pub(crate) async fn query_as(&self, session: SessionId, query: Query) -> Result<QueryReply> {
+    pub(crate) async fn query_in_session(
+        &self,
+        session: SessionId,
+        query: Query,
+    ) -> Result<QueryReply> {
         let deadline = self.deadline();
         loop {
-            if let Some(reply) = unless_aborted(self.ask(session, &query, deadline)).await? {
+            if let Some(reply) =
+                unless_interrupted_before_effect(self.send_query_once(session, &query, deadline))
+                    .await?
+            {
                 return Ok(reply);
             }
         }
@@ -289,7 +300,7 @@ impl Shared {
 
     /// Sends a query to the leader once. If the reply is "retry later", pauses and returns `None`,
     /// so that the caller can send it again.
-    async fn ask(
+    async fn send_query_once(
         &self,
         session: SessionId,
         query: &Query,
@@ -309,7 +320,7 @@ impl Shared {
         self.counters.leader_queries.add(sent, 0);
         let reply = match called {
             Ok(Response::Query(Err(e @ (FsError::Again { .. } | FsError::S3Unavailable(_))))) => {
-                wait_again(deadline, e).await.map(|()| None)
+                pause_before_retry(deadline, e).await.map(|()| None)
             }
             Ok(Response::Query(reply)) => reply.map(Some).map_err(ClientError::from),
             Ok(other) => Err(unexpected(&other)),
@@ -347,13 +358,13 @@ impl Shared {
 
 /// Pauses before a refused request is retried. Returns `refusal` as the error if the retry couldn't
 /// finish before `deadline`.
-pub(crate) async fn wait_again(deadline: Instant, refusal: FsError) -> Result<()> {
+pub(crate) async fn pause_before_retry(deadline: Instant, refusal: FsError) -> Result<()> {
     let (pause, attempt) = match refusal {
         FsError::Again { retry_after_ms: ms, .. } => {
-            (Duration::from_millis(ms.max(5).into()).min(AGAIN_MAX), Duration::ZERO)
+            (Duration::from_millis(ms.max(5).into()).min(RETRY_PAUSE_MAX), Duration::ZERO)
         }
-        FsError::S3Unavailable(_) => (AGAIN_MAX, S3_ATTEMPT),
-        _ => (AGAIN_MAX, Duration::ZERO),
+        FsError::S3Unavailable(_) => (RETRY_PAUSE_MAX, S3_ATTEMPT_DURATION),
+        _ => (RETRY_PAUSE_MAX, Duration::ZERO),
     };
     if Instant::now() + pause + attempt >= deadline {
         return Err(refusal.into());

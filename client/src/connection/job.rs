@@ -12,14 +12,19 @@ impl Cluster {
     /// client's session, and at least for `hold` (30 days at most). If the client is cut off for
     /// longer than both, the job ends. EINVAL for a bad label, EPERM if there are 1,024 jobs.
     pub async fn begin_job(&self, label: &str, hints: JobHints, hold: Duration) -> Result<JobInfo> {
-        self.held(Op::BeginJob { label: label.to_owned(), hints, hold_ms: ms(hold) }).await
+        self.mutate_for_job(Op::BeginJob {
+            label: label.to_owned(),
+            hints,
+            hold_ms: saturating_millis(hold),
+        })
+        .await
     }
 
     /// Makes this client the holder of a running job, in place of the previous holder. From now on
     /// the job lives as long as this client's session, and at least for `hold`. Fails with ENOENT
     /// if the job has ended.
     pub async fn hold_job(&self, number: u64, hold: Duration) -> Result<JobInfo> {
-        self.held(Op::HoldJob { job: number, hold_ms: ms(hold) }).await
+        self.mutate_for_job(Op::HoldJob { job: number, hold_ms: saturating_millis(hold) }).await
     }
 
     /// Ends a job, even if another session holds it. When this returns, the job's directory is
@@ -38,7 +43,7 @@ impl Cluster {
     }
 
     /// Sends an operation that begins or holds a job, and returns the job from its reply.
-    async fn held(&self, op: Op) -> Result<JobInfo> {
+    async fn mutate_for_job(&self, op: Op) -> Result<JobInfo> {
         match self.shared.mutate(op, None).await? {
             (OpReply::Job(job), _) => Ok(*job),
             _ => Err(ClientError::Metadata("no job in the reply".into())),
@@ -46,6 +51,6 @@ impl Cluster {
     }
 }
 
-fn ms(hold: Duration) -> u64 {
+fn saturating_millis(hold: Duration) -> u64 {
     u64::try_from(hold.as_millis()).unwrap_or(u64::MAX)
 }

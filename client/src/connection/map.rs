@@ -14,7 +14,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 #[derive(Default)]
 pub(crate) struct MapCache {
     map: RwLock<Arc<ClusterMap>>,
-    fetching: tokio::sync::Mutex<()>,
+    fetch_lock: tokio::sync::Mutex<()>,
 }
 
 impl MapCache {
@@ -39,7 +39,7 @@ impl MapCache {
         wake: bool,
         deadline: Instant,
     ) -> Result<Arc<ClusterMap>> {
-        let _guard = lock_until(&self.fetching, deadline).await?;
+        let _guard = lock_until(&self.fetch_lock, deadline).await?;
         let current = self.get();
         if current.version > have {
             return Ok(current);

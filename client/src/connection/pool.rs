@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// Maximum number of grants that are remembered as sent on one connection. Beyond it the client
 /// forgets them all, and sends each again at its next use.
-const PRESENTED_MAX: usize = 8192;
+const SENT_GRANTS_PER_CONNECTION_MAX: usize = 8192;
 /// Timeout of a connect with its handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -28,7 +28,7 @@ pub(crate) struct Link {
     epoch: u64,
     host: String,
     port: u16,
-    presented: Mutex<HashMap<InodeId, GrantTag>>,
+    sent_grants: Mutex<HashMap<InodeId, GrantTag>>,
 }
 
 fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -36,23 +36,23 @@ fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Link {
-    pub(crate) fn was_presented(&self, inode: InodeId, tag: GrantTag) -> bool {
-        lock(&self.presented).get(&inode) == Some(&tag)
+    pub(crate) fn was_grant_sent(&self, inode: InodeId, tag: GrantTag) -> bool {
+        lock(&self.sent_grants).get(&inode) == Some(&tag)
     }
 
     /// Records that the grant with `tag` was sent on this connection. With `None`, records that the
     /// data node's core has no grant for the inode.
-    pub(crate) fn mark_presented(&self, inode: InodeId, tag: Option<GrantTag>) {
-        let mut presented = lock(&self.presented);
+    pub(crate) fn mark_grant_sent(&self, inode: InodeId, tag: Option<GrantTag>) {
+        let mut sent_grants = lock(&self.sent_grants);
         match tag {
             Some(tag) => {
-                if presented.len() >= PRESENTED_MAX {
-                    presented.clear();
+                if sent_grants.len() >= SENT_GRANTS_PER_CONNECTION_MAX {
+                    sent_grants.clear();
                 }
-                presented.insert(inode, tag);
+                sent_grants.insert(inode, tag);
             }
             None => {
-                presented.remove(&inode);
+                sent_grants.remove(&inode);
             }
         }
     }
@@ -83,24 +83,24 @@ impl Link {
 
 /// Identifies a connection in the pool: the data node's core, and the lane (which of the
 /// connections to that core).
-type Key = (CoreRef, u32);
+type CoreLane = (CoreRef, u32);
 /// The state of the attempts to connect to one core, shared by all callers. Callers that waited for
 /// an attempt share its error. If each made its own attempt in turn, they would notice late that
 /// the placement group has another primary.
-type Slot = Arc<Connecting>;
+type SharedConnectAttempt = Arc<ConnectAttempt>;
 
 #[derive(Default)]
-struct Connecting {
+struct ConnectAttempt {
     /// The address and the error message of the last failed attempt to connect. The mutex is held
     /// during an attempt.
     last_failure: tokio::sync::Mutex<Option<(String, String)>>,
-    failures: AtomicU64,
+    failure_count: AtomicU64,
 }
 
 #[derive(Default)]
 struct PoolState {
-    links: HashMap<Key, Arc<Link>>,
-    connecting: HashMap<Key, Slot>,
+    links: HashMap<CoreLane, Arc<Link>>,
+    connect_attempts: HashMap<CoreLane, SharedConnectAttempt>,
 }
 
 /// The client's open connections to data nodes.
@@ -110,7 +110,7 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
-    fn live(&self, key: Key, epoch: u64, at: Address<'_>) -> Option<Arc<Link>> {
+    fn live_link(&self, key: CoreLane, epoch: u64, at: Address<'_>) -> Option<Arc<Link>> {
         let state = lock(&self.state);
         let link = state.links.get(&key)?;
         let same = link.epoch == epoch && link.port == at.port && link.host == at.host;
@@ -129,17 +129,17 @@ impl Pool {
         identity: impl FnOnce() -> Identity,
     ) -> Result<Arc<Link>, RpcError> {
         let key = (core, lane);
-        if let Some(link) = self.live(key, epoch, at) {
+        if let Some(link) = self.live_link(key, epoch, at) {
             return Ok(link);
         }
-        let slot = Arc::clone(lock(&self.state).connecting.entry(key).or_default());
-        let before = slot.failures.load(Ordering::Acquire);
+        let slot = Arc::clone(lock(&self.state).connect_attempts.entry(key).or_default());
+        let before = slot.failure_count.load(Ordering::Acquire);
         let mut failed = slot.last_failure.lock().await;
-        if let Some(link) = self.live(key, epoch, at) {
+        if let Some(link) = self.live_link(key, epoch, at) {
             return Ok(link);
         }
         let address = format!("{}:{}", at.host, at.port);
-        if slot.failures.load(Ordering::Acquire) != before
+        if slot.failure_count.load(Ordering::Acquire) != before
             && let Some((_, why)) = failed.as_ref().filter(|(at, _)| *at == address)
         {
             return Err(RpcError::Unreachable { address, why: why.clone() });
@@ -147,14 +147,14 @@ impl Pool {
         let connection = Connection::connect(&address, &identity(), CONNECT_TIMEOUT).await;
         let connection = connection.inspect_err(|e| {
             *failed = Some((address.clone(), e.to_string()));
-            slot.failures.fetch_add(1, Ordering::Release);
+            slot.failure_count.fetch_add(1, Ordering::Release);
         })?;
         let link = Arc::new(Link {
             connection,
             epoch,
             host: at.host.to_owned(),
             port: at.port,
-            presented: Mutex::default(),
+            sent_grants: Mutex::default(),
         });
         let mut state = lock(&self.state);
         // Drops closed connections, and those to data nodes that have left the cluster map, so that
@@ -162,7 +162,7 @@ impl Pool {
         state.links.retain(|(core, _), l| {
             !l.connection.is_closed() && map.nodes.iter().any(|n| n.id == core.node)
         });
-        state.connecting.retain(|(core, _), _| map.nodes.iter().any(|n| n.id == core.node));
+        state.connect_attempts.retain(|(core, _), _| map.nodes.iter().any(|n| n.id == core.node));
         if let Some(old) = state.links.insert(key, Arc::clone(&link)) {
             old.close();
         }

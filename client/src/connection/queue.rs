@@ -8,7 +8,7 @@ use crate::Result;
 use crate::base::error::ClientError;
 use crate::connection::cluster::Shared;
 use crate::delegated::{Decided, Delegated, KERNEL_CACHE_TTL, Now, Observer, Queue};
-use crate::journal::batches::BatchCopy;
+use crate::journal::batches::JournaledBatch;
 use crate::journal::call::{SystemCall, unless_interrupted};
 use crate::journal::file::{Entry, Journal};
 use crate::journal::saved::Record;
@@ -31,10 +31,10 @@ use tokio::sync::Notify;
 
 /// If the batch in flight has had no reply for this long, new changes block instead of being
 /// queued.
-const UNANSWERED_MAX: Duration = Duration::from_millis(100);
+const BLOCK_CHANGES_AFTER_NO_REPLY: Duration = Duration::from_millis(100);
 /// If the batch in flight has had no reply for this long, requests that don't depend on its changes
 /// stop waiting for it.
-const BYPASS_AFTER: Duration = Duration::from_secs(1);
+const BYPASS_QUEUE_AFTER_NO_REPLY: Duration = Duration::from_secs(1);
 /// After queued changes were lost, a mount fails further changes and syncs for this long, counted
 /// from the first call that got the error.
 const LOSS_REPORT_TIME: Duration = Duration::from_secs(5);
@@ -45,11 +45,11 @@ tokio::task_local! {
     pub(crate) static IS_SENDER: ();
 }
 
-pub(crate) type Core = Delegated<Recorder>;
+pub(crate) type Core = Delegated<QueueObserver>;
 
 /// What the client tracks about a batch of queued changes until the batch has its reply, or is
 /// lost.
-pub(crate) struct Pending {
+pub(crate) struct PendingBatch {
     /// The times at which the batch's first change and its last change were queued.
     pub(crate) made: (Instant, Instant),
     /// The leases (inode and lease number) that the client has given up because of the batch's
@@ -57,34 +57,34 @@ pub(crate) struct Pending {
     pub(crate) dropped: Vec<(InodeId, u64)>,
     /// The directories of this batch that belong to jobs. The leader drops changes in them if the
     /// job has ended, which is not an error (R87).
-    pub(crate) in_jobs: BTreeSet<InodeId>,
+    pub(crate) changed_job_dirs: BTreeSet<InodeId>,
     shard: u8,
     /// Whether the batch has a real change, as opposed to only returns of delegations.
     has_changes: bool,
     last_dir: InodeId,
-    copy: Option<BatchCopy>,
+    copy: Option<JournaledBatch>,
 }
 
 /// Observes each change that is queued: invalidates the affected entries of the metadata cache, and
 /// appends the change to the journal.
-pub(crate) struct Recorder {
+pub(crate) struct QueueObserver {
     leased: Arc<MetadataCache>,
     journal: Option<Arc<Journal>>,
     /// The batches that have no reply yet, by batch number.
-    pub(crate) pending: BTreeMap<u64, Pending>,
+    pub(crate) pending: BTreeMap<u64, PendingBatch>,
 }
 
-impl Observer for Recorder {
+impl Observer for QueueObserver {
     fn queued(&mut self, batch: &Batch, change: &Change) {
         let now = Instant::now();
-        let pending = self.pending.entry(batch.number).or_insert_with(|| Pending {
+        let pending = self.pending.entry(batch.number).or_insert_with(|| PendingBatch {
             made: (now, now),
             dropped: Vec::new(),
-            in_jobs: BTreeSet::new(),
+            changed_job_dirs: BTreeSet::new(),
             shard: batch.shard,
             has_changes: false,
             last_dir: change.dir,
-            copy: self.journal.as_ref().map(|journal| BatchCopy::new(journal, batch)),
+            copy: self.journal.as_ref().map(|journal| JournaledBatch::new(journal, batch)),
         });
         (pending.made.1, pending.last_dir) = (now, change.dir);
         pending.has_changes |= change.act != Act::Return;
@@ -94,42 +94,42 @@ impl Observer for Recorder {
 }
 
 /// The record that queued changes were lost, after their system calls had already returned success.
-struct Failure {
+struct LostChanges {
     error: ClientError,
     /// When a system call first received the error about the lost changes.
-    reported: Option<Instant>,
+    first_reported_at: Option<Instant>,
     _copy: Option<Entry>,
 }
 
 pub(crate) struct QueueState {
     pub(crate) core: Core,
     /// Whether the background task that sends batches is running.
-    pub(crate) has_sender: bool,
+    pub(crate) is_sender_task_running: bool,
     /// Whether the background task that returns delegations is running.
-    pub(crate) has_returner: bool,
+    pub(crate) is_return_task_running: bool,
     /// The highest batch number for which a call is waiting. Batches up to this number are sent
     /// without the usual delay.
-    pub(crate) awaited: u64,
+    pub(crate) last_awaited_batch: u64,
     /// When the batch in flight was sent.
     pub(crate) sent: Option<Instant>,
     /// After the metadata plane has refused inline data for lack of space, small files go to the
     /// data nodes until this time. Index 0 is for files outside of jobs, index 1 for files in jobs.
-    pub(crate) inline_full_until: [Option<Instant>; 2],
+    pub(crate) inline_table_full_until: [Option<Instant>; 2],
     /// Whether the leader has recalled a delegation that is not returned yet. Another client may be
     /// waiting, so the return is sent without delay.
     pub(crate) has_recall: bool,
-    failure: Option<Failure>,
+    failure: Option<LostChanges>,
     /// Directories in which queued changes were lost, and in which no call has reported that loss
     /// yet.
-    pub(crate) lost_in: BTreeSet<InodeId>,
+    pub(crate) dirs_with_lost_changes: BTreeSet<InodeId>,
     /// The error with which the leader refuses the batch in flight, such as an expired token. The
     /// batch is sent again until the token is valid.
-    pub(crate) denied: Option<ClientError>,
+    pub(crate) denial_error: Option<ClientError>,
     /// The range of batch numbers from the first lost batch to the last lost batch.
     pub(crate) lost: Option<RangeInclusive<u64>>,
     /// Whether a request was sent without waiting for the queued changes. The cache may then hold a
     /// reply that lacks a queued change, and is reset after the batch.
-    pub(crate) is_bypassed: bool,
+    pub(crate) was_queue_bypassed: bool,
     /// The client is about to end, and queues no more changes.
     pub(crate) is_stopping: bool,
 }
@@ -140,9 +140,9 @@ impl QueueState {
     pub(crate) fn note_loss(&mut self, error: &ClientError) {
         tracing::error!(%error, "the last changes of this client may be lost");
         let record = Record::ChangesLost(self.core.queue.ended());
-        self.failure = Some(Failure {
+        self.failure = Some(LostChanges {
             error: ClientError::ChangesLost(error.to_string()),
-            reported: None,
+            first_reported_at: None,
             _copy: self.core.observer.journal.as_ref().map(|j| j.add(&record)),
         });
     }
@@ -151,7 +151,7 @@ impl QueueState {
     /// raised once for each such directory, because the first report may have gone to another
     /// program.
     pub(crate) fn report_loss_in(&mut self, dir: InodeId) {
-        if self.lost_in.remove(&dir) {
+        if self.dirs_with_lost_changes.remove(&dir) {
             self.note_loss(&ClientError::UnsyncedLost);
         }
     }
@@ -171,7 +171,7 @@ impl QueueState {
 
 /// The queue of changes in delegated directories, and the notifications between callers and the
 /// queue's background tasks.
-pub(crate) struct Batches {
+pub(crate) struct BatchQueue {
     state: Mutex<QueueState>,
     /// Wakes the task that sends batches.
     pub(crate) is_due: Notify,
@@ -181,30 +181,43 @@ pub(crate) struct Batches {
     pub(crate) ended: Notify,
 }
 
-impl Batches {
+impl BatchQueue {
     pub(crate) fn new(
         is_token: bool,
         leased: Arc<MetadataCache>,
         journal: Option<Arc<Journal>>,
     ) -> Self {
         let queue = Queue::new(first_number(), if is_token { TOKEN_BYTES_MAX } else { BYTES_MAX });
-        let core = Core::new(queue, Recorder { leased, journal, pending: BTreeMap::new() });
-        let (has_sender, has_returner, awaited, sent, inline_full_until, failure) =
-            Default::default();
-        let (has_recall, lost_in, denied, lost, is_bypassed, is_stopping) = Default::default();
+        let core = Core::new(queue, QueueObserver { leased, journal, pending: BTreeMap::new() });
+        let (
+            is_sender_task_running,
+            is_return_task_running,
+            last_awaited_batch,
+            sent,
+            inline_table_full_until,
+            failure,
+        ) = Default::default();
+        let (
+            has_recall,
+            dirs_with_lost_changes,
+            denial_error,
+            lost,
+            was_queue_bypassed,
+            is_stopping,
+        ) = Default::default();
         let state = QueueState {
             core,
-            has_sender,
-            has_returner,
-            awaited,
+            is_sender_task_running,
+            is_return_task_running,
+            last_awaited_batch,
             sent,
-            inline_full_until,
+            inline_table_full_until,
             has_recall,
             failure,
-            lost_in,
-            denied,
+            dirs_with_lost_changes,
+            denial_error,
             lost,
-            is_bypassed,
+            was_queue_bypassed,
             is_stopping,
         };
         let (is_due, is_recalled, ended) = Default::default();
@@ -248,7 +261,7 @@ impl Shared {
     /// How long the client may still use its delegations: the remaining time of its lease in their
     /// metadata shard. `None` if it has no delegation or no lease. Also refreshes the delegation's
     /// copy of the attributes of `inode` from the metadata cache.
-    fn usable(&self, state: &mut QueueState, inode: InodeId) -> Option<Duration> {
+    fn delegation_time_left(&self, state: &mut QueueState, inode: InodeId) -> Option<Duration> {
         let shard = state.core.shard()?;
         state.core.learn(inode, || self.leased.attr(inode));
         self.leased.lease_remaining(shard)
@@ -266,7 +279,7 @@ impl Shared {
             _ if state.core.count() == 0 => return None,
             Query::GetAttr(inode) => *inode,
             Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } => {
-                self.usable(&mut state, *parent)?;
+                self.delegation_time_left(&mut state, *parent)?;
                 match state.core.entry(*parent, name, now) {
                     Some(None) => return Some(Err(FsError::NotFound.into())),
                     Some(inode) => inode?,
@@ -274,7 +287,7 @@ impl Shared {
                 }
             }
             Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit } => {
-                self.usable(&mut state, *inode)?;
+                self.delegation_time_left(&mut state, *inode)?;
                 let limit = (*limit).clamp(1, PAGE_ENTRIES_MAX) as usize;
                 let (entries, end) = state.core.page(*inode, after, limit, now)?;
                 let is_enough = matches!(query, Query::ReadNames { .. })
@@ -283,7 +296,7 @@ impl Shared {
             }
             _ => return None,
         };
-        self.usable(&mut state, inode)?;
+        self.delegation_time_left(&mut state, inode)?;
         state.core.attr(inode, now).cloned().map(QueryReply::Attr).map(Ok)
     }
 
@@ -295,7 +308,7 @@ impl Shared {
         is_known: impl FnOnce(&Core, Instant) -> bool,
     ) -> Option<Duration> {
         let (mut state, now) = (self.queue(), Instant::now());
-        let left = self.usable(&mut state, inode)?;
+        let left = self.delegation_time_left(&mut state, inode)?;
         (is_known(&state.core, now) && state.core.allow_kernel_cache(inode, now))
             .then_some(left.min(KERNEL_CACHE_TTL))
     }
@@ -308,7 +321,7 @@ impl Shared {
     ) -> Result<()> {
         let batch = {
             let mut state = self.queue();
-            if state.is_stuck(BYPASS_AFTER) {
+            if state.is_stuck(BYPASS_QUEUE_AFTER_NO_REPLY) {
                 return Ok(());
             }
             let batch = request(&mut state.core, Instant::now());
@@ -353,17 +366,17 @@ impl Shared {
         let (mut state, instant) = (self.queue(), Instant::now());
         state.report_loss_in(inode);
         let is_open = state.failure.is_none() && !state.is_stopping && state.core.covers(inode);
-        if !is_open || self.usable(&mut state, inode).is_none() {
+        if !is_open || self.delegation_time_left(&mut state, inode).is_none() {
             return Decided::Ask;
         }
-        if state.is_stuck(UNANSWERED_MAX) {
+        if state.is_stuck(BLOCK_CHANGES_AFTER_NO_REPLY) {
             return Decided::After(state.core.queue.ended() + 1);
         }
         let decided = decide(&mut state.core, Now { instant, day: crate::base::now() });
         if let Decided::Made(Attr { in_job: true, .. }) = decided
             && let Some(pending) = state.core.observer.pending.values_mut().next_back()
         {
-            pending.in_jobs.insert(pending.last_dir);
+            pending.changed_job_dirs.insert(pending.last_dir);
         }
         self.start_tasks(&mut state);
         decided
@@ -383,7 +396,11 @@ impl Shared {
             let batch = {
                 let mut state = self.queue();
                 let may_return = touches.ends().is_some() || sets_copies;
-                match state.core.wanting().filter(|_| may_return && !state.is_stuck(BYPASS_AFTER)) {
+                match state
+                    .core
+                    .wanting()
+                    .filter(|_| may_return && !state.is_stuck(BYPASS_QUEUE_AFTER_NO_REPLY))
+                {
                     Some(batch) => batch,
                     None => {
                         touches.names().for_each(|place| state.report_loss_in(place.dir));
@@ -442,9 +459,10 @@ impl Shared {
         };
         let Some(last) = last.filter(|_| IS_SENDER.try_get().is_err()) else { return Ok(()) };
         let must_wait = |state: &mut QueueState| {
-            let is_own = |p: &Pending| p.has_changes && shard.is_none_or(|shard| shard == p.shard);
+            let is_own =
+                |p: &PendingBatch| p.has_changes && shard.is_none_or(|shard| shard == p.shard);
             let must_wait = state.core.observer.pending.values().any(is_own);
-            state.is_bypassed |= !must_wait && shard.is_some() && self.meta.shards() > 1;
+            state.was_queue_bypassed |= !must_wait && shard.is_some() && self.meta.shards() > 1;
             must_wait
         };
         Box::pin(self.wait_for(last, must_wait, deadline)).await
@@ -460,7 +478,8 @@ impl Shared {
         // and can't reconnect.
         failure.take_if(|failure| {
             SystemCall::current().is_some()
-                && failure.reported.get_or_insert(Instant::now()).elapsed() > LOSS_REPORT_TIME
+                && failure.first_reported_at.get_or_insert(Instant::now()).elapsed()
+                    > LOSS_REPORT_TIME
         });
         failure.as_ref().map_or(Ok(()), |failure| Err(failure.error.clone()))
     }
@@ -479,20 +498,21 @@ impl Shared {
             {
                 let mut state = self.queue();
                 if state.core.queue.ended() >= batch
-                    || state.is_stuck(BYPASS_AFTER) && !must_wait(&mut state)
+                    || state.is_stuck(BYPASS_QUEUE_AFTER_NO_REPLY) && !must_wait(&mut state)
                 {
                     return Ok(());
                 }
-                state.awaited = state.awaited.max(batch);
-                if let Some(denied) = state.denied.clone().filter(|_| has_waited) {
-                    return Err(denied);
+                state.last_awaited_batch = state.last_awaited_batch.max(batch);
+                if let Some(denial_error) = state.denial_error.clone().filter(|_| has_waited) {
+                    return Err(denial_error);
                 }
             }
             if awake::Instant::now() >= deadline {
                 return Err(ClientError::Metadata("no reply for earlier changes".into()));
             }
             self.batches.is_due.notify_one();
-            let _ = tokio::time::timeout(deadline.left().min(BYPASS_AFTER), ended).await;
+            let _ =
+                tokio::time::timeout(deadline.left().min(BYPASS_QUEUE_AFTER_NO_REPLY), ended).await;
             has_waited = true;
         }
     }

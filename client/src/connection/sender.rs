@@ -3,7 +3,7 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
-use crate::connection::change::Sending;
+use crate::connection::change::SendOptions;
 use crate::connection::cluster::Shared;
 use crate::connection::queue::{IS_SENDER, QueueState};
 use crate::journal::saved::Purpose;
@@ -19,24 +19,25 @@ use std::time::{Duration, Instant};
 
 /// A batch is sent after this time without a new change. It is sent earlier if it is full or a call
 /// waits for it.
-const IDLE_MAX: Duration = Duration::from_millis(30);
+const BATCH_IDLE_TIME_MAX: Duration = Duration::from_millis(30);
 /// Maximum time from a batch's first change until the batch is sent. It is long enough for a slow
 /// machine to collect many changes.
-const AGE_MAX: Duration = Duration::from_millis(200);
+const BATCH_AGE_MAX: Duration = Duration::from_millis(200);
 /// Interval at which the client checks whether a delegation is idle or recalled, and so must be
 /// returned.
 const RETURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Pause before a batch of queued changes is sent again, or before the next batch after a failed
 /// one.
-const PAUSE: Duration = Duration::from_millis(200);
+const BATCH_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 impl QueueState {
     /// When the next batch is sent. `None`: now.
     fn due_at(&self) -> Option<Instant> {
         let queue = &self.core.queue;
         let (first, last) = self.core.observer.pending.get(&(queue.ended() + 1))?.made;
-        let is_urgent = self.awaited > queue.ended() || queue.has_whole_batch();
-        Some((first + AGE_MAX).min(last + IDLE_MAX)).filter(|at| !is_urgent && Instant::now() < *at)
+        let is_urgent = self.last_awaited_batch > queue.ended() || queue.has_whole_batch();
+        Some((first + BATCH_AGE_MAX).min(last + BATCH_IDLE_TIME_MAX))
+            .filter(|at| !is_urgent && Instant::now() < *at)
     }
 }
 
@@ -49,22 +50,23 @@ impl Shared {
     /// work and isn't running yet.
     pub(crate) fn start_tasks(&self, state: &mut QueueState) {
         let queue = &state.core.queue;
-        if queue.begun() > queue.ended() && !state.has_sender {
+        if queue.begun() > queue.ended() && !state.is_sender_task_running {
             let Some(shared) = self.me.upgrade() else { return };
-            state.has_sender = true;
+            state.is_sender_task_running = true;
             self.runtime.spawn(IS_SENDER.scope((), shared.send_batches()));
         } else if queue.has_whole_batch() && state.sent.is_none() {
             self.batches.is_due.notify_one();
         }
-        if !state.has_returner && state.core.needs_tending() && !self.session.is_closed() {
-            state.has_returner = true;
+        if !state.is_return_task_running && state.core.needs_tending() && !self.session.is_closed()
+        {
+            state.is_return_task_running = true;
             self.runtime.spawn(return_delegations(Weak::clone(&self.me)));
         }
     }
 
     /// Makes the sender task send all queued batches without the usual delay.
     fn send_now(&self, state: &mut QueueState) {
-        state.awaited = state.core.queue.begun();
+        state.last_awaited_batch = state.core.queue.begun();
         self.batches.is_due.notify_one();
     }
 
@@ -88,13 +90,15 @@ impl Shared {
                 let _ = tokio::time::timeout_at(at.into(), self.batches.is_due.notified()).await;
             }
             let sent = Instant::now();
-            let (batch, (dropped, in_jobs)) = {
+            let (batch, (dropped, changed_job_dirs)) = {
                 let mut state = self.queue();
                 let taken = state.core.queue.take();
-                (state.has_sender, state.sent) = (taken.is_some(), taken.as_ref().map(|_| sent));
+                (state.is_sender_task_running, state.sent) =
+                    (taken.is_some(), taken.as_ref().map(|_| sent));
                 let Some(batch) = taken else { return };
                 let pending = state.core.observer.pending.get_mut(&batch.number);
-                let parts = pending.map(|own| (take(&mut own.dropped), take(&mut own.in_jobs)));
+                let parts =
+                    pending.map(|own| (take(&mut own.dropped), take(&mut own.changed_job_dirs)));
                 (batch, parts.unwrap_or_default())
             };
             let op = Op::Batch(batch);
@@ -103,20 +107,20 @@ impl Shared {
             let result = reply
                 .as_ref()
                 .map_err(Clone::clone)
-                .and_then(|r| check_nothing_dropped(r, &in_jobs));
-            if self.queue().is_bypassed {
+                .and_then(|r| check_nothing_dropped(r, &changed_job_dirs));
+            if self.queue().was_queue_bypassed {
                 self.leased.reset();
             }
             self.end_batch(batch, reply.ok(), &result, sent);
             if result.is_err() {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(BATCH_RETRY_PAUSE).await;
             }
         }
     }
 
     fn end_batch(&self, taken: &Batch, reply: Option<Batched>, result: &Result<()>, sent: Instant) {
         let (mut state, now) = (self.queue(), Instant::now());
-        (state.sent, state.denied) = (None, None);
+        (state.sent, state.denial_error) = (None, None);
         state.core.ended(taken, reply, sent, now);
         if let Err(error) = result {
             // All later batches are dropped, too, because no later change may exist without these
@@ -127,7 +131,7 @@ impl Shared {
                 state.core.ended(&later, None, sent, now);
             }
             if !dirs.is_empty() {
-                state.lost_in = dirs;
+                state.dirs_with_lost_changes = dirs;
                 let first = state.lost.as_ref().map_or(taken.number, |lost| *lost.start());
                 state.lost = Some(first..=state.core.queue.ended());
                 state.note_loss(error);
@@ -135,7 +139,7 @@ impl Shared {
         }
         let ended = state.core.queue.ended();
         state.core.observer.pending.retain(|number, _| *number > ended);
-        state.is_bypassed &= !state.core.observer.pending.is_empty();
+        state.was_queue_bypassed &= !state.core.observer.pending.is_empty();
         self.start_tasks(&mut state);
         drop(state);
         self.batches.ended.notify_waiters();
@@ -153,8 +157,8 @@ impl Shared {
             (Forgotten { dropped, recall_exempt: Vec::new() }, Purpose::Repeatable);
         let (mut ticket, mut in_doubt) = (self.ticket(purpose), None);
         loop {
-            let (same_session, deadline) = (None, self.deadline());
-            let how = Sending { purpose, same_session, deadline, reason: None };
+            let (required_session_epoch, deadline) = (None, self.deadline());
+            let how = SendOptions { purpose, required_session_epoch, deadline, reason: None };
             let is_used = || self.me.strong_count() > 1 && !self.session.is_closed();
             match self.send_until_decided(&mut ticket, op, how, &mut forgotten, &mut in_doubt).await
             {
@@ -164,11 +168,11 @@ impl Shared {
                 // each batch only once (R165).
                 Err(ClientError::OutcomeLost(_) | ClientError::Fs(FsError::SessionExpired))
                     if is_used() => {}
-                Err(e) if e.is_outage() && is_used() => tokio::time::sleep(PAUSE).await,
-                Err(e) if e.is_shut_out() && is_used() && IS_SENDER.try_get().is_ok() => {
-                    self.queue().denied = Some(e);
+                Err(e) if e.is_outage() && is_used() => tokio::time::sleep(BATCH_RETRY_PAUSE).await,
+                Err(e) if e.is_client_refused() && is_used() && IS_SENDER.try_get().is_ok() => {
+                    self.queue().denial_error = Some(e);
                     self.batches.ended.notify_waiters();
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(BATCH_RETRY_PAUSE).await;
                 }
                 Err(e) => return Err(e),
             }
@@ -178,8 +182,15 @@ impl Shared {
 
 /// Fails if the leader has dropped changes of a batch, unless they were in the directory of a job
 /// that has ended (R87).
-pub(crate) fn check_nothing_dropped(done: &Batched, in_jobs: &BTreeSet<InodeId>) -> Result<()> {
-    match done.applied.dropped_in.iter().find(|dir| done.applied.is_lost || !in_jobs.contains(dir))
+pub(crate) fn check_nothing_dropped(
+    done: &Batched,
+    changed_job_dirs: &BTreeSet<InodeId>,
+) -> Result<()> {
+    match done
+        .applied
+        .dropped_in
+        .iter()
+        .find(|dir| done.applied.is_lost || !changed_job_dirs.contains(dir))
     {
         Some(dir) => Err(FsError::Invalid(format!("directory {dir} takes no more changes")).into()),
         None => Ok(()),
@@ -191,8 +202,9 @@ async fn return_delegations(shared: Weak<Shared>) {
     while let Some(shared) = shared.upgrade() {
         let open = {
             let mut state = shared.queue();
-            state.has_returner = state.core.needs_tending() && !shared.session.is_closed();
-            if !state.has_returner {
+            state.is_return_task_running =
+                state.core.needs_tending() && !shared.session.is_closed();
+            if !state.is_return_task_running {
                 return;
             }
             let (held, open) = (state.core.count(), state.core.tend(Instant::now()));

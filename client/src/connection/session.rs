@@ -23,7 +23,7 @@ pub(crate) struct Session {
     state: Mutex<SessionState>,
     /// Whether the client was closed, and must not open a new session. The mutex is also held while
     /// an expired session is replaced.
-    closed: tokio::sync::Mutex<bool>,
+    is_closed: tokio::sync::Mutex<bool>,
     entry: OnceLock<Mutex<Entry>>,
 }
 
@@ -89,7 +89,7 @@ impl Session {
         if let Some(earlier) = earlier {
             state.epoch = earlier.epoch + u64::from(earlier.id != state.id);
         }
-        Ok(Self { state: Mutex::new(state), closed: Default::default(), entry: OnceLock::new() })
+        Ok(Self { state: Mutex::new(state), is_closed: Default::default(), entry: OnceLock::new() })
     }
 
     /// Builds the journal record with which the mount's next server process finds this session and
@@ -137,7 +137,7 @@ impl Session {
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.closed.try_lock().is_ok_and(|closed| *closed)
+        self.is_closed.try_lock().is_ok_and(|is_closed| *is_closed)
     }
 
     /// The credential that a client without the cluster key shows to data nodes.
@@ -154,8 +154,8 @@ impl Session {
         epoch: u64,
         deadline: Instant,
     ) -> Result<bool> {
-        let closed = lock_until(&self.closed, deadline).await?;
-        if *closed {
+        let is_closed = lock_until(&self.is_closed, deadline).await?;
+        if *is_closed {
             return Err(ClientError::Metadata("this client was closed".into()));
         }
         if self.state().epoch != epoch {
@@ -169,7 +169,7 @@ impl Session {
     }
 
     pub(crate) async fn close(&self, meta: &MetaClient, timeout: Duration) -> Result<()> {
-        *lock_until(&self.closed, Instant::now() + timeout).await? = true;
+        *lock_until(&self.is_closed, Instant::now() + timeout).await? = true;
         let request = Request::Session(SessionCall::Close(self.state().id));
         match meta.call(&request, timeout).await? {
             Response::Session(Ok(_) | Err(FsError::SessionExpired)) => Ok(()),

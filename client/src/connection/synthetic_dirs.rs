@@ -30,14 +30,14 @@ const SYNTHETIC_TIME: Time = Time(1_767_225_600_000_000_000);
 
 struct SyntheticState {
     rights: Arc<Rights>,
-    fetched: Instant,
+    rights_fetched_at: Instant,
     /// The path of each synthetic directory.
     paths: HashMap<InodeId, String>,
     /// The root directories of volumes and jobs, by path.
     volume_roots: HashMap<String, InodeId>,
     /// For the root directory of each cached volume or job: the synthetic directory that contains
     /// it.
-    parents: HashMap<InodeId, InodeId>,
+    volume_root_parents: HashMap<InodeId, InodeId>,
 }
 
 /// What a client with a token knows of the directories above its volumes.
@@ -60,10 +60,15 @@ fn is_synthetic_path(rights: &Rights, path: &str) -> bool {
 
 impl SyntheticDirs {
     pub(crate) fn new(rights: Rights) -> Self {
-        let (rights, fetched) = (Arc::new(rights), Instant::now());
-        let (paths, volume_roots, parents) = Default::default();
-        let state =
-            SyntheticState { rights: Arc::clone(&rights), fetched, paths, volume_roots, parents };
+        let (rights, rights_fetched_at) = (Arc::new(rights), Instant::now());
+        let (paths, volume_roots, volume_root_parents) = Default::default();
+        let state = SyntheticState {
+            rights: Arc::clone(&rights),
+            rights_fetched_at,
+            paths,
+            volume_roots,
+            volume_root_parents,
+        };
         let synthetic = Self(Mutex::new(state));
         // All synthetic directories get their inode numbers now, not at their first look-up: the
         // kernel may still use numbers that it got from the mount's previous server process.
@@ -103,7 +108,7 @@ impl SyntheticDirs {
 
     /// Finds the volume that contains `path`. Returns the inode of the volume's root directory, and
     /// the number of path components up to it. `None` if that inode isn't cached.
-    pub(crate) fn volume_root_on(&self, path: &[Name]) -> Option<(InodeId, usize)> {
+    pub(crate) fn cached_volume_root(&self, path: &[Name]) -> Option<(InodeId, usize)> {
         let text = String::from_utf8(path.join(&b'/')).ok()?;
         let state = self.state();
         let volume = &state.rights.volume_at(&text)?.path;
@@ -135,9 +140,9 @@ impl SyntheticDirs {
 
 impl Shared {
     async fn rights(&self, synthetic: &SyntheticDirs, age_max: Duration) -> Result<Arc<Rights>> {
-        if synthetic.state().fetched.elapsed() >= age_max {
+        if synthetic.state().rights_fetched_at.elapsed() >= age_max {
             let QueryReply::Rights(rights) =
-                self.query_as(SessionId(0), Query::Rights(None)).await?
+                self.query_in_session(SessionId(0), Query::Rights(None)).await?
             else {
                 return Err(ClientError::Metadata("no rights in the reply".into()));
             };
@@ -145,7 +150,7 @@ impl Shared {
             if state.rights.user_table_version != rights.user_table_version {
                 state.volume_roots.clear();
             }
-            (state.rights, state.fetched) = (Arc::new(rights), Instant::now());
+            (state.rights, state.rights_fetched_at) = (Arc::new(rights), Instant::now());
         }
         Ok(Arc::clone(&synthetic.state().rights))
     }
@@ -169,7 +174,8 @@ impl Shared {
     ) -> Result<Option<QueryReply>> {
         let inode = match query {
             Query::Parent(dir)
-                if let Some(parent) = { synthetic.state().parents.get(dir).copied() } =>
+                if let Some(parent) =
+                    { synthetic.state().volume_root_parents.get(dir).copied() } =>
             {
                 let parent = synthetic.path_of(parent);
                 return Ok(
@@ -193,7 +199,7 @@ impl Shared {
         Ok(Some(match query {
             Query::Lookup { name, .. } | Query::FetchName { name, .. } => {
                 let name = str::from_utf8(name).map_err(|_| FsError::NotFound)?;
-                QueryReply::Attr(self.child(synthetic, &rights, &dir, name).await?)
+                QueryReply::Attr(self.lookup_synthetic_entry(synthetic, &rights, &dir, name).await?)
             }
             Query::ReadDir { after, limit, .. } | Query::ReadNames { after, limit, .. } => {
                 self.synthetic_page(synthetic, &rights, &dir, after, *limit).await?
@@ -212,7 +218,7 @@ impl Shared {
     }
 
     /// Looks up an entry of a synthetic directory.
-    async fn child(
+    async fn lookup_synthetic_entry(
         &self,
         synthetic: &SyntheticDirs,
         rights: &Rights,
@@ -240,11 +246,11 @@ impl Shared {
             return Err(ClientError::Metadata("no attributes in the reply".into()));
         };
         let (parent, mut state) = (synthetic.inode_of(dir), synthetic.state());
-        if state.parents.len() >= VOLUME_ROOTS_MAX {
-            (state.volume_roots, state.parents) = Default::default();
+        if state.volume_root_parents.len() >= VOLUME_ROOTS_MAX {
+            (state.volume_roots, state.volume_root_parents) = Default::default();
         }
         state.volume_roots.insert(path, attr.inode);
-        state.parents.insert(attr.inode, parent);
+        state.volume_root_parents.insert(attr.inode, parent);
         Ok(attr)
     }
 
@@ -270,7 +276,7 @@ impl Shared {
             if entries.len() >= limit.max(1) as usize {
                 return Ok(QueryReply::Page { entries, end: false });
             }
-            match self.child(synthetic, rights, dir, &name).await {
+            match self.lookup_synthetic_entry(synthetic, rights, dir, &name).await {
                 Ok(attr) => {
                     entries.push(DirEntry { name: name.into(), attr, known: KnownPart::Attrs });
                 }

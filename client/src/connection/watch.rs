@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// Pause before the next watch call, if the last one has not renewed the lease.
-const PAUSE: Duration = Duration::from_millis(50);
+const NO_LEASE_PAUSE: Duration = Duration::from_millis(50);
 /// Pause after the server has refused the client's key or wire version. A handshake is expensive
 /// for the server, so it is not repeated quickly.
-const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+const REFUSED_HANDSHAKE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Renews the session and the leases until the client ends. One watch call is always waiting at the
 /// leader of each metadata shard. The leader replies when it recalls a lease, or else after a
@@ -27,7 +27,7 @@ pub(crate) async fn watch(shared: Weak<Shared>) {
         let Some(strong) = shared.upgrade() else { return };
         let shards = strong.meta.shards();
         for shard in watched_shards..shards {
-            others.spawn(watch_other(Weak::clone(&shared), shard));
+            others.spawn(watch_other_shard(Weak::clone(&shared), shard));
         }
         watched_shards = watched_shards.max(shards);
         let addresses = strong.meta.known_addresses();
@@ -37,30 +37,30 @@ pub(crate) async fn watch(shared: Weak<Shared>) {
             strong.session.save(&strong.meta);
             saved = addresses;
         }
-        if !once(&strong, 0, &mut answered).await {
+        if !watch_once(&strong, 0, &mut answered).await {
             drop(strong);
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(NO_LEASE_PAUSE).await;
         }
     }
 }
 
-async fn watch_other(shared: Weak<Shared>, shard: u8) {
+async fn watch_other_shard(shared: Weak<Shared>, shard: u8) {
     let mut answered = Instant::now();
     loop {
         let Some(shared) = shared.upgrade() else { return };
         // After a restart the cluster may have fewer metadata shards. The task of a missing shard
         // only sleeps.
         let is_there = shard < shared.meta.shards();
-        if !is_there || !once(&shared, shard, &mut answered).await {
+        if !is_there || !watch_once(&shared, shard, &mut answered).await {
             drop(shared);
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(NO_LEASE_PAUSE).await;
         }
     }
 }
 
 /// Sends one watch call to a metadata shard, and handles its reply. `answered` is the time of the
 /// last reply, and is updated. Returns whether the lease was renewed.
-async fn once(shared: &Arc<Shared>, shard: u8, answered: &mut Instant) -> bool {
+async fn watch_once(shared: &Arc<Shared>, shard: u8, answered: &mut Instant) -> bool {
     // The watch call confirms to the leader that recalled entries are no longer used. So it waits
     // until those entries have expired in the kernel's cache, too.
     while let Some(end) = shared.leased.used_until() {
@@ -94,7 +94,7 @@ async fn once(shared: &Arc<Shared>, shard: u8, answered: &mut Instant) -> bool {
                     shared.recalled(shard, &answer.names);
                     shared.leased.return_recalled(&answer.wanted, answer.epoch);
                 } else if !answer.wanted.is_empty() {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(NO_LEASE_PAUSE).await;
                 }
             }
             let WatchReply { epoch, lease_ms, .. } = answer;
@@ -113,7 +113,7 @@ async fn once(shared: &Arc<Shared>, shard: u8, answered: &mut Instant) -> bool {
         Err(e) => {
             tracing::debug!(error = %e, "a watch call failed");
             if matches!(e, RpcError::WrongKey { .. } | RpcError::WireVersion { .. }) {
-                tokio::time::sleep(REFUSED_PAUSE).await;
+                tokio::time::sleep(REFUSED_HANDSHAKE_PAUSE).await;
             }
             false
         }

@@ -1,7 +1,7 @@
 //! The changes that the holder of a delegation makes without a request. The holder never refuses a
 //! change: if the change might fail, the caller sends it to the leader as a request.
 
-use super::{CachedInode, Delegated, DelegatedDir, KNOWN_MAX, Now, Observer};
+use super::{BUCKET_KNOWLEDGE_TTL, CachedInode, Delegated, DelegatedDir, Now, Observer};
 use ebb_dataplane_protocol::{ContentId, Generation, InlineData, InodeId, Lineage, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange, made_in};
 use ebb_metaplane_protocol::batch::{Act, Change, Stat, origin_on_devices};
@@ -10,17 +10,17 @@ use ebb_metaplane_protocol::query::KnownPart;
 use std::time::Instant;
 
 /// Maximum number of delegated directories.
-const HELD_MAX: usize = 8_192;
+const DELEGATED_DIRS_MAX: usize = 8_192;
 /// Maximum number of names in all delegated directories.
 const NAMES_MAX: usize = 1_000_000;
 /// Maximum number of inodes with cached attributes. At the limit, the attributes of closed files
 /// are dropped.
-const NODES_MAX: usize = 65_536;
+const CACHED_INODES_MAX: usize = 65_536;
 /// Maximum number of files in one delegated directory that are open without a handle at the leader.
-const OPEN_MAX: usize = 64;
+const HANDLELESS_FILES_PER_DIR_MAX: usize = 64;
 /// Maximum length of the target of a symbolic link that is created without a request. A link with a
 /// longer target needs a request.
-const TARGET_BYTES_MAX: usize = 1_024;
+const SYMLINK_TARGET_BYTES_MAX: usize = 1_024;
 
 /// The result of an attempt to make a change without a request.
 #[derive(Debug, PartialEq, Eq)]
@@ -72,7 +72,9 @@ impl New<'_> {
                 inline_data.is_none_or(|inline_data| inline_data.len() <= InlineData::BYTES_MAX)
             }
             (FileKind::Directory, None) => true,
-            (FileKind::Symlink, Some(to)) => self.kind.may_hold(to) && to.len() <= TARGET_BYTES_MAX,
+            (FileKind::Symlink, Some(to)) => {
+                self.kind.may_hold(to) && to.len() <= SYMLINK_TARGET_BYTES_MAX
+            }
             _ => false,
         }
     }
@@ -126,12 +128,12 @@ impl<O: Observer> Delegated<O> {
     }
 
     pub(super) fn has_capacity(&self) -> bool {
-        self.held.len() < HELD_MAX && self.names < NAMES_MAX
+        self.held.len() < DELEGATED_DIRS_MAX && self.names < NAMES_MAX
     }
 
     /// Checks whether a change can be queued in `dir` now. If not, returns what the caller must do
     /// instead: wait, or send a request.
-    fn obstacle(&self, dir: InodeId) -> Option<Decided> {
+    fn queueing_obstacle(&self, dir: InodeId) -> Option<Decided> {
         match (self.held.get(&dir), self.wanting) {
             (None | Some(DelegatedDir { is_closing: true, .. }), _) => Some(Decided::Ask),
             // A request for delegations is in flight. Its reply may bring this directory's listing
@@ -142,7 +144,7 @@ impl<O: Observer> Delegated<O> {
     }
 
     fn queue_change(&mut self, change: Change, now: Instant) {
-        self.removing = matches!(change.act, Act::Remove { .. }).then_some((change.dir, now));
+        self.last_removal = matches!(change.act, Act::Remove { .. }).then_some((change.dir, now));
         // Marks the delegated ancestors as used, too, so that they aren't returned as idle: a
         // program that works through a tree comes back to them.
         let mut next = Some(change.dir);
@@ -157,14 +159,14 @@ impl<O: Observer> Delegated<O> {
     /// Tries to create a file, a directory or a symbolic link in a delegated directory, without a
     /// request.
     pub fn make(&mut self, dir: InodeId, name: &[u8], new: New<'_>, now: Now) -> Decided {
-        if let Some(obstacle) = self.obstacle(dir) {
-            return obstacle;
+        if let Some(queueing_obstacle) = self.queueing_obstacle(dir) {
+            return queueing_obstacle;
         }
         let (time, has_capacity) = (self.time(now), self.has_capacity());
         let (is_dir, kind) = (new.kind == FileKind::Directory, new.kind);
         let fits = |held: &&mut DelegatedDir| {
             name.len() < held.key_headroom
-                && held.open.len() < OPEN_MAX
+                && held.open.len() < HANDLELESS_FILES_PER_DIR_MAX
                 && !held.names.contains_key(name)
         };
         let is_valid = has_capacity && is_name(name) && new.is_valid();
@@ -187,8 +189,8 @@ impl<O: Observer> Delegated<O> {
         // The leader compares a directory with the S3 bucket whenever a batch creates a name in it,
         // but the batch's reply doesn't wait for that. So a create only prolongs the validity of a
         // recent comparison; it can't make an old comparison valid again.
-        if now.instant < held.compared.max(held.looked_up) + KNOWN_MAX {
-            held.compared = held.compared.max(now.instant);
+        if now.instant < held.compared_with_bucket_at.max(held.looked_up) + BUCKET_KNOWLEDGE_TTL {
+            held.compared_with_bucket_at = held.compared_with_bucket_at.max(now.instant);
         }
         held.open.extend(awaits_inline_data.then(|| (inode, name.to_vec())));
         if is_dir {
@@ -207,7 +209,7 @@ impl<O: Observer> Delegated<O> {
     }
 
     pub(super) fn add_node(&mut self, node: CachedInode) {
-        if self.nodes.len() >= NODES_MAX {
+        if self.nodes.len() >= CACHED_INODES_MAX {
             self.nodes
                 .retain(|inode, node| node.awaits_inline_data || self.held.contains_key(inode));
         }
@@ -230,7 +232,7 @@ impl<O: Observer> Delegated<O> {
             mtime: set.mtime.map_or(old.mtime, time),
             ctime,
         };
-        self.restat(inode, stat, || None, now)
+        self.queue_stat_change(inode, stat, || None, now)
     }
 
     /// Whether a file was created without inline data, and can still get it.
@@ -250,13 +252,13 @@ impl<O: Observer> Delegated<O> {
     ) -> Decided {
         let stat = Stat { ctime: stat.ctime.min(self.time(now)), ..stat };
         if self.awaits_inline_data(file) {
-            self.restat(file, stat, inline_data, now)
+            self.queue_stat_change(file, stat, inline_data, now)
         } else {
             Decided::Ask
         }
     }
 
-    fn restat(
+    fn queue_stat_change(
         &mut self,
         inode: InodeId,
         stat: Stat,
@@ -264,9 +266,9 @@ impl<O: Observer> Delegated<O> {
         now: Now,
     ) -> Decided {
         let Some(dir) = self.nodes.get(&inode).map(|node| node.dir) else { return Decided::Ask };
-        let own = || self.obstacle(inode).filter(|_| self.holds(inode));
-        if let Some(obstacle) = self.obstacle(dir).or_else(own) {
-            return obstacle;
+        let own = || self.queueing_obstacle(inode).filter(|_| self.holds(inode));
+        if let Some(queueing_obstacle) = self.queueing_obstacle(dir).or_else(own) {
+            return queueing_obstacle;
         }
         let (Some(node), inline_data) = (self.nodes.get_mut(&inode), inline_data()) else {
             return Decided::Ask;
@@ -304,8 +306,8 @@ impl<O: Observer> Delegated<O> {
         is_open: impl FnOnce(InodeId) -> bool,
         now: Now,
     ) -> Decided {
-        if let Some(obstacle) = self.obstacle(dir) {
-            return obstacle;
+        if let Some(queueing_obstacle) = self.queueing_obstacle(dir) {
+            return queueing_obstacle;
         }
         let may_go = |attr: &&Attr| match attr.kind {
             _ if self.is_delete_denied && !attr.in_job => false,

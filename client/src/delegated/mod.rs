@@ -35,7 +35,7 @@ use std::time::{Duration, Instant};
 
 /// How long a listing, the absence of a name and the attributes of a file stay valid. Other tools
 /// may change the bucket, and the leader checks the bucket only when it gets a request.
-const KNOWN_MAX: Duration = Duration::from_secs(1);
+const BUCKET_KNOWLEDGE_TTL: Duration = Duration::from_secs(1);
 /// How long the kernel may cache the names and attributes that come from a delegated directory.
 pub const KERNEL_CACHE_TTL: Duration = Duration::from_millis(60);
 
@@ -78,7 +78,7 @@ struct DelegatedDir {
     attr: Attr,
     /// Whether `attr` is known to be current. After a change in the directory was sent as a
     /// request, only the leader knows the directory's times and link count.
-    is_exact: bool,
+    is_attr_exact: bool,
     /// All names that may exist in the directory, each with its inode. `None`: only the leader
     /// knows whether the name exists, and what it points to.
     names: BTreeMap<Name, Option<InodeId>>,
@@ -90,9 +90,9 @@ struct DelegatedDir {
     key_headroom: usize,
     listed: Instant,
     /// When the client last asked the leader for this directory's listing.
-    asked: Instant,
+    listing_requested_at: Instant,
     /// When the leader was last prompted to compare all names of this directory with the S3 bucket.
-    compared: Instant,
+    compared_with_bucket_at: Instant,
     /// When the leader last compared a single name of the directory with the bucket.
     looked_up: Instant,
     used: Instant,
@@ -162,12 +162,12 @@ pub struct Delegated<O = ()> {
     streaks: HashMap<InodeId, (u32, Instant)>,
     /// The directory and the time of the last queued change, if that change was a removal. Used to
     /// recognise `rm -r`.
-    removing: Option<(InodeId, Instant)>,
+    last_removal: Option<(InodeId, Instant)>,
     /// Two times for the idle timer of delegations: when the client last queued a change or got a
     /// delegation, and up to when waits for the leader were already excluded from idle time.
     worked: Option<(Instant, Instant)>,
     /// When the client last saw that one of its changes was in flight as a request.
-    requested: Option<Instant>,
+    request_seen_at: Option<Instant>,
     /// A reading of the leader's clock, and the two local instants between which it was taken.
     clock: Option<(Time, Instant, Instant)>,
     is_delete_denied: bool,
@@ -191,9 +191,9 @@ impl<O: Observer> Delegated<O> {
             wanting: None,
             is_return_due: false,
             streaks: HashMap::default(),
-            removing: None,
+            last_removal: None,
             worked: None,
-            requested: None,
+            request_seen_at: None,
             clock: None,
             is_delete_denied: false,
             is_memory_short: false,
@@ -241,13 +241,13 @@ impl<O: Observer> Delegated<O> {
     /// too old, so the leader must be asked.
     pub fn attr(&self, inode: InodeId, now: Instant) -> Option<&Attr> {
         if let Some(held) = self.held.get(&inode) {
-            return held.is_exact.then_some(&held.attr);
+            return held.is_attr_exact.then_some(&held.attr);
         }
         let node = self.nodes.get(&inode)?;
         // A subdirectory that isn't delegated itself may be changed by other clients, so its cached
         // attributes are not used.
-        let is_exact = node.known == KnownPart::Attrs && node.attr.kind != FileKind::Directory;
-        (is_exact && (node.awaits_inline_data || now < node.since + KNOWN_MAX))
+        let is_attr_exact = node.known == KnownPart::Attrs && node.attr.kind != FileKind::Directory;
+        (is_attr_exact && (node.awaits_inline_data || now < node.since + BUCKET_KNOWLEDGE_TTL))
             .then_some(&node.attr)
     }
 
@@ -256,10 +256,11 @@ impl<O: Observer> Delegated<O> {
     pub fn entry(&self, dir: InodeId, name: &[u8], now: Instant) -> Option<Option<InodeId>> {
         let held = self.held.get(&dir)?;
         match held.names.get(name) {
-            None => (now < held.compared + KNOWN_MAX).then_some(None),
+            None => (now < held.compared_with_bucket_at + BUCKET_KNOWLEDGE_TTL).then_some(None),
             Some(inode) => {
                 let node = self.nodes.get(&(*inode)?)?;
-                let is_sure = self.holds(node.attr.inode) || now < node.since + KNOWN_MAX;
+                let is_sure =
+                    self.holds(node.attr.inode) || now < node.since + BUCKET_KNOWLEDGE_TTL;
                 (is_sure || node.awaits_inline_data).then_some(*inode)
             }
         }
@@ -298,7 +299,7 @@ impl<O: Observer> Delegated<O> {
         limit: usize,
         now: Instant,
     ) -> Option<(Vec<DirEntry>, bool)> {
-        let held = self.held.get(&dir).filter(|held| now < held.listed + KNOWN_MAX)?;
+        let held = self.held.get(&dir).filter(|held| now < held.listed + BUCKET_KNOWLEDGE_TTL)?;
         let entry = |(name, inode): (&Name, &Option<InodeId>)| {
             let node = self.nodes.get(&(*inode)?)?;
             let (attr, known) = match (self.attr(node.attr.inode, now), node.known) {
@@ -365,7 +366,7 @@ impl<O: Observer> Delegated<O> {
     fn forget_touched(&mut self, request: &Request) {
         for (dir, name) in &request.places {
             let Some(held) = self.held.get_mut(dir) else { continue };
-            held.is_exact = false;
+            held.is_attr_exact = false;
             match held.names.insert(name.clone(), None) {
                 None => self.names += 1,
                 Some(inode) => inode.into_iter().for_each(|inode| self.forget(inode)),
@@ -376,7 +377,7 @@ impl<O: Observer> Delegated<O> {
             // A rename may move a delegated directory whose parent isn't delegated, without this
             // client noticing. So the attributes of those directories count as uncertain.
             for (dir, held) in &mut self.held {
-                held.is_exact &= self.nodes.contains_key(dir);
+                held.is_attr_exact &= self.nodes.contains_key(dir);
             }
         }
     }
@@ -387,19 +388,20 @@ impl<O: Observer> Delegated<O> {
     pub fn forget(&mut self, inode: InodeId) {
         self.nodes.remove(&inode);
         if let Some(held) = self.held.get_mut(&inode) {
-            (held.is_exact, held.is_closing) = (false, true);
+            (held.is_attr_exact, held.is_closing) = (false, true);
         }
     }
 
     /// Refreshes the attributes of a delegated directory from the metadata cache (`cached`), if an
     /// earlier request has made the delegation's own copy uncertain.
     pub fn learn(&mut self, dir: InodeId, cached: impl FnOnce() -> Option<Attr>) {
-        let Some(held) = self.held.get_mut(&dir).filter(|h| !h.is_exact && !h.is_closing) else {
+        let Some(held) = self.held.get_mut(&dir).filter(|h| !h.is_attr_exact && !h.is_closing)
+        else {
             return;
         };
         let spares = |r: &Request| !r.is_rename && r.places.iter().all(|(at, _)| *at != dir);
         if let Some(attr) = self.requests.values().all(spares).then(cached).flatten() {
-            (held.attr, held.is_exact) = (attr, true);
+            (held.attr, held.is_attr_exact) = (attr, true);
         }
     }
 

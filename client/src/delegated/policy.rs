@@ -1,7 +1,7 @@
 //! Decides when a client asks for a delegation, and when it returns one. Both go through the queue,
 //! so a late reply can't bring back a delegation that has ended.
 
-use super::{CachedInode, Delegated, DelegatedDir, KNOWN_MAX, Observer, ShardState};
+use super::{BUCKET_KNOWLEDGE_TTL, CachedInode, Delegated, DelegatedDir, Observer, ShardState};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
 use ebb_metaplane_protocol::batch::{
@@ -18,27 +18,27 @@ pub const IDLE: Duration = Duration::from_millis(250);
 pub const WAIT_MAX: Duration = Duration::from_secs(3);
 /// A client asks for a delegation after this many consecutive changes in a directory, and again
 /// each time their number has doubled.
-const STREAK_MIN: u32 = 4;
+const CHANGE_STREAK_MIN: u32 = 4;
 /// Once a directory has had this many consecutive changes, the client asks for its delegation again
 /// at each multiple of this number.
-const STREAK_LONG: u32 = 256;
+const CHANGE_STREAK_RETRY_STEP: u32 = 256;
 /// For each consecutive change in a directory, the client accepts a delegation whose listing has
 /// this many more names. So a large directory is delegated only after many changes.
 const NAMES_PER_CHANGE: u32 = 64;
 /// Maximum number of directories for which consecutive changes are counted.
-const STREAKS_MAX: usize = 4_096;
+const DIRS_WITH_STREAK_MAX: usize = 4_096;
 
 impl DelegatedDir {
     pub(super) fn new(attr: Attr, key_headroom: usize, now: Instant) -> Self {
         Self {
             attr,
-            is_exact: true,
+            is_attr_exact: true,
             names: BTreeMap::new(),
             open: BTreeMap::new(),
             key_headroom,
             listed: now,
-            asked: now,
-            compared: now,
+            listing_requested_at: now,
+            compared_with_bucket_at: now,
             looked_up: now,
             used: now,
             kernel_cached_until: now,
@@ -58,12 +58,12 @@ impl<O: Observer> Delegated<O> {
         }
         // A program that has emptied a delegated directory is likely to continue in its parent.
         let emptied = self
-            .removing
+            .last_removal
             .take_if(|(last, _)| self.held.get(last).is_some_and(|held| held.names.is_empty()));
-        let streak = self.streak(dir).wrapping_add(1).max(emptied.map_or(0, |_| STREAK_MIN));
+        let streak = self.streak(dir).wrapping_add(1).max(emptied.map_or(0, |_| CHANGE_STREAK_MIN));
         self.set_streak(dir, streak, now);
-        let is_due = streak.is_power_of_two() || streak.is_multiple_of(STREAK_LONG);
-        if streak < STREAK_MIN || !is_due || dir == InodeId::ROOT {
+        let is_due = streak.is_power_of_two() || streak.is_multiple_of(CHANGE_STREAK_RETRY_STEP);
+        if streak < CHANGE_STREAK_MIN || !is_due || dir == InodeId::ROOT {
             return None;
         }
         let names_max = streak.saturating_mul(NAMES_PER_CHANGE).min(LISTED_MAX);
@@ -75,12 +75,12 @@ impl<O: Observer> Delegated<O> {
     fn streak(&self, dir: InodeId) -> u32 {
         // A subdirectory of a delegated directory starts just below the threshold, so that its
         // first change asks for its delegation.
-        let inherited = if self.nodes.contains_key(&dir) { STREAK_MIN - 1 } else { 0 };
+        let inherited = if self.nodes.contains_key(&dir) { CHANGE_STREAK_MIN - 1 } else { 0 };
         self.streaks.get(&dir).map_or(inherited, |(streak, _)| *streak)
     }
 
     fn set_streak(&mut self, dir: InodeId, streak: u32, now: Instant) {
-        if self.streaks.len() >= STREAKS_MAX {
+        if self.streaks.len() >= DIRS_WITH_STREAK_MAX {
             self.streaks.clear();
         }
         self.streaks.insert(dir, (streak, now));
@@ -89,23 +89,24 @@ impl<O: Observer> Delegated<O> {
     /// Records that `dir` was created in `parent` by a request. The new directory inherits its
     /// parent's count of consecutive changes, so that it is delegated sooner.
     pub fn made_by_request(&mut self, parent: InodeId, dir: InodeId, now: Instant) {
-        let streak = if self.holds(parent) { STREAK_MIN } else { self.streak(parent) };
-        self.set_streak(dir, streak.min(STREAK_MIN - 1), now);
+        let streak = if self.holds(parent) { CHANGE_STREAK_MIN } else { self.streak(parent) };
+        self.set_streak(dir, streak.min(CHANGE_STREAK_MIN - 1), now);
     }
 
     /// Asks in advance for the delegations that a recursive removal will need next, if a program is
     /// removing a tree. Returns the number of the batch to wait for. Must be called before a
     /// listing, and before a lookup in a delegated directory.
     pub fn before_lookup(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
-        let (last, _) = self.removing.filter(|(_, at)| now < *at + IDLE)?;
+        let (last, _) = self.last_removal.filter(|(_, at)| now < *at + IDLE)?;
         let Some(held) = self.held.get_mut(&dir) else {
             let dirs = self.next_to_remove(dir)?;
             return self.want(Wanted { dirs, is_deep: true, names_max: LISTED_MAX });
         };
-        if last != dir || held.is_closing || now < held.asked + KNOWN_MAX {
+        if last != dir || held.is_closing || now < held.listing_requested_at + BUCKET_KNOWLEDGE_TTL
+        {
             return None;
         }
-        held.asked = now;
+        held.listing_requested_at = now;
         self.want(Wanted { dirs: vec![dir], is_deep: false, names_max: LISTED_MAX })
     }
 
@@ -258,7 +259,7 @@ impl<O: Observer> Delegated<O> {
     fn give_up(&mut self) {
         self.recall(self.shard_state.shard, ALL);
         self.nodes.clear();
-        self.held.values_mut().for_each(|held| held.is_exact = false);
+        self.held.values_mut().for_each(|held| held.is_attr_exact = false);
     }
 
     /// Gives back the delegation of a directory that a request is about to remove, provided that
@@ -287,7 +288,7 @@ impl<O: Observer> Delegated<O> {
         let is_asking = self.queue.is_sending() || !self.requests.is_empty();
         if is_asking || self.held.values().any(|held| !held.open.is_empty()) {
             self.held.values_mut().for_each(|held| held.used += waited);
-            self.removing.iter_mut().for_each(|(_, at)| *at += waited);
+            self.last_removal.iter_mut().for_each(|(_, at)| *at += waited);
         }
     }
 
@@ -296,9 +297,9 @@ impl<O: Observer> Delegated<O> {
     /// than [`IDLE`].
     fn end_streaks(&mut self, now: Instant) {
         if !self.requests.is_empty() {
-            self.requested = Some(now);
+            self.request_seen_at = Some(now);
         }
-        let is_waiting = self.requested.is_some_and(|at| now < at + IDLE);
+        let is_waiting = self.request_seen_at.is_some_and(|at| now < at + IDLE);
         let latest = self.streaks.values().map(|(_, last)| *last).max().filter(|_| is_waiting);
         let limit = |last| if Some(last) == latest { WAIT_MAX } else { IDLE };
         self.streaks.retain(|_, (_, last)| now < *last + limit(*last));

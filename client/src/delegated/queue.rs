@@ -6,7 +6,7 @@ use ebb_metaplane_protocol::batch::{Batch, CHANGES_MAX, Change, Wanted};
 use std::collections::VecDeque;
 
 /// When the queue has this many batches, including the one in flight, new changes wait.
-const BATCHES_MAX: usize = 3;
+const QUEUED_BATCHES_MAX: usize = 3;
 
 /// The batches of changes in delegated directories that wait to be sent, and the number of the
 /// batch in flight.
@@ -102,6 +102,6 @@ impl Queue {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.begun - self.ended >= BATCHES_MAX as u64
+        self.begun - self.ended >= QUEUED_BATCHES_MAX as u64
     }
 }

@@ -59,7 +59,7 @@ fn a_client_asks_for_a_delegation_although_each_request_is_slow() {
     for (is_waiting, asks_at) in [(true, Some(3)), (false, None)] {
         let (mut core, now) = (Delegated::new(Queue::new(0, 999), ()), Instant::now());
         core.in_session(SessionId(1), 2);
-        let asked = (0..9).find(|second| {
+        let listing_requested_at = (0..9).find(|second| {
             let now = now + Duration::from_secs(*second);
             let batch = core.before_change(dir_in(0), now);
             let request = is_waiting.then(|| core.begin_request(&Touches::default(), None).0);
@@ -68,6 +68,6 @@ fn a_client_asks_for_a_delegation_although_each_request_is_slow() {
             core.tend(now + Duration::from_millis(990));
             batch.is_some()
         });
-        assert_eq!(asked, asks_at);
+        assert_eq!(listing_requested_at, asks_at);
     }
 }

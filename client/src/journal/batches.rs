@@ -14,12 +14,12 @@ const _: () = assert!(BYTES_MAX <= EXTENT_BYTES);
 
 /// The journal's copy of one batch of queued changes.
 #[derive(Debug)]
-pub(crate) struct BatchCopy {
+pub(crate) struct JournaledBatch {
     pub(crate) saved: SavedBatch,
-    place: Arc<(Entry, Extent)>,
+    record_and_extent: Arc<(Entry, Extent)>,
 }
 
-impl BatchCopy {
+impl JournaledBatch {
     pub(crate) fn new(journal: &Arc<Journal>, batch: &Batch) -> Self {
         let (extent, &Batch { session, shard, number, .. }) = (journal.new_extent(true), batch);
         let saved = SavedBatch { session, shard, number, extent: extent.number, len: 0 };
@@ -27,7 +27,7 @@ impl BatchCopy {
     }
 
     pub(crate) fn of(saved: SavedBatch, entry: Entry, extent: Extent) -> Self {
-        Self { saved, place: Arc::new((entry, extent)) }
+        Self { saved, record_and_extent: Arc::new((entry, extent)) }
     }
 
     pub(crate) fn append(&mut self, change: &Change) {
@@ -37,15 +37,15 @@ impl BatchCopy {
         let saved = SavedChange { call: call.as_ref().map(|c| c.id()), change: change.clone() };
         let bytes = codec::encode(&saved);
         let framed = [&(bytes.len() as u32).to_le_bytes(), &bytes[..]].concat();
-        self.place.1.write(self.saved.len as usize, &framed);
+        self.record_and_extent.1.write(self.saved.len as usize, &framed);
         self.saved.len += framed.len() as u32;
-        self.place.0.write(&Record::Batch(self.saved));
-        call.inspect(|call| self.keep_for(call));
+        self.record_and_extent.0.write(&Record::Batch(self.saved));
+        call.inspect(|call| self.keep_until_reply_to(call));
     }
 
     /// Keeps the batch in the journal until `call` has its reply.
-    pub(crate) fn keep_for(&self, call: &SystemCall) {
-        call.keep_batch(Arc::clone(&self.place));
+    pub(crate) fn keep_until_reply_to(&self, call: &SystemCall) {
+        call.keep_batch(Arc::clone(&self.record_and_extent));
     }
 
     /// Reads the batch back from the journal. Also returns, for each name that the batch creates or
@@ -54,7 +54,7 @@ impl BatchCopy {
         let SavedBatch { session, shard, number, len, .. } = self.saved;
         let (mut batch, mut calls) =
             (Batch { session, shard, number, ..Batch::default() }, Vec::new());
-        let all = self.place.1.read(len as usize)?;
+        let all = self.record_and_extent.1.read(len as usize)?;
         let mut rest = &all[..];
         while let Some((len, after)) = rest.split_first_chunk() {
             let split = after.split_at_checked(u32::from_le_bytes(*len) as usize);

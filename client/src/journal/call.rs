@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 tokio::task_local! {
-    static CURRENT: Arc<SystemCall>;
+    static CURRENT_SYSTEM_CALL: Arc<SystemCall>;
 }
 
 /// One system call that a mount is serving. Tracks whether the call was interrupted, and whether it
@@ -70,12 +70,12 @@ impl SystemCall {
 
     /// Runs `work` with this system call as the task's current call.
     pub fn run<F: Future>(self: Arc<Self>, work: F) -> impl Future<Output = F::Output> {
-        CURRENT.scope(self, work)
+        CURRENT_SYSTEM_CALL.scope(self, work)
     }
 
     /// Like [`Self::run`], for synchronous work.
     pub fn run_here<T>(self: Arc<Self>, work: impl FnOnce() -> T) -> T {
-        CURRENT.sync_scope(self, work)
+        CURRENT_SYSTEM_CALL.sync_scope(self, work)
     }
 
     /// Interrupts the call's waits. Returns `true` if the call has had no effect, and will have
@@ -97,7 +97,7 @@ impl SystemCall {
     }
 
     pub(crate) fn current() -> Option<Arc<Self>> {
-        CURRENT.try_with(Arc::clone).ok()
+        CURRENT_SYSTEM_CALL.try_with(Arc::clone).ok()
     }
 
     pub(crate) fn id(&self) -> u64 {
@@ -133,19 +133,19 @@ pub(crate) fn begin_effect() -> Result<()> {
         state.has_effect |= !state.is_interrupted;
         if state.is_interrupted { Err(ClientError::Interrupted) } else { Ok(()) }
     };
-    CURRENT.try_with(begin).unwrap_or(Ok(()))
+    CURRENT_SYSTEM_CALL.try_with(begin).unwrap_or(Ok(()))
 }
 
 /// The file offset at which the mount's previous server process has already written the current
 /// system call's data. `None` if the data was not written yet.
 pub(crate) fn replayed_write_offset() -> Option<u64> {
-    CURRENT.try_with(|call| call.prior_effects(|earlier| earlier.written)).ok()?
+    CURRENT_SYSTEM_CALL.try_with(|call| call.prior_effects(|earlier| earlier.written)).ok()?
 }
 
 /// The inode that the mount's previous server process has already created or removed for the
 /// current system call, with a queued change.
 pub(crate) fn replayed_inode() -> Option<InodeId> {
-    CURRENT.try_with(|call| call.prior_effects(|earlier| earlier.queued)).ok()?
+    CURRENT_SYSTEM_CALL.try_with(|call| call.prior_effects(|earlier| earlier.queued)).ok()?
 }
 
 /// Runs `work`, a wait that comes before the system call's change. An interrupt ends the wait,
@@ -163,7 +163,9 @@ pub(crate) async fn unless_interrupted<T>(work: impl Future<Output = Result<T>>)
 
 /// Waits for `work`, which must be safe to drop at any time. An interrupt ends the wait if the call
 /// has had no effect.
-pub(crate) async fn unless_aborted<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+pub(crate) async fn unless_interrupted_before_effect<T>(
+    work: impl Future<Output = Result<T>>,
+) -> Result<T> {
     let given_up = async {
         if let Some(call) = SystemCall::current() {
             call.interrupted().await;

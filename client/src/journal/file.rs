@@ -28,13 +28,13 @@ const SLOT_BYTES: usize = 1 << 10;
 /// pages that were written take memory.
 pub(crate) const EXTENT_BYTES: usize = 1 << 20;
 /// The offset in the journal file at which the record slots end and the data extents begin.
-const EXTENTS_AT: u64 = 1 << 30;
+const EXTENTS_START_OFFSET: u64 = 1 << 30;
 /// Number of extents, at the start of the data area, that are reserved for sequential writes
 /// ("streams"). These extents keep their memory pages between uses, until the client is idle.
-const STREAM_EXTENTS: u32 = 32;
+const STREAM_EXTENT_COUNT: u32 = 32;
 /// Maximum size of a note (bytes that the mount stores for its next server) that fits into a record
 /// slot. A longer note goes into an extent.
-const INLINE_BYTES_MAX: usize = 900;
+const NOTE_IN_SLOT_BYTES_MAX: usize = 900;
 
 /// Allocates the numbers of the journal's record slots or data extents. The lowest free number is
 /// taken first.
@@ -57,12 +57,12 @@ impl Allocator {
     }
 }
 
-struct Space {
+struct FreeSpace {
     slots: Allocator,
     extents: Allocator,
     /// The numbers of the free extents that are reserved for sequential writes. The most recently
     /// used extent is last.
-    streams: Vec<u32>,
+    free_stream_extents: Vec<u32>,
     /// Number of maintenance ticks since an extent for sequential writes was last allocated.
     /// `None`: the memory pages of those extents were freed.
     idle_ticks: Option<u32>,
@@ -72,10 +72,10 @@ struct Space {
 /// process dies. The module's comment describes the layout.
 pub struct Journal {
     file: File,
-    space: Mutex<Space>,
+    space: Mutex<FreeSpace>,
     /// Number of further writes that reach the journal file; 0 if the journal is frozen. Tests set
     /// this to simulate a crash at any write.
-    writes_left: AtomicU64,
+    writes_until_frozen: AtomicU64,
     at_frozen_write: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -94,7 +94,7 @@ impl AsFd for Journal {
 /// A journal that was just opened, with the records that the mount's previous server process has
 /// left in it.
 #[derive(Debug)]
-pub struct Inherited {
+pub struct InheritedJournal {
     pub(crate) journal: Arc<Journal>,
     pub(crate) records: Vec<(Record, Entry)>,
 }
@@ -108,7 +108,7 @@ impl Journal {
     /// Reads the journal in `file`, or starts a new journal if the file is empty. No other process
     /// may still write to the file. A damaged journal, or one of another version, is logged and
     /// replaced by an empty journal. Fails if the file holds something other than a journal.
-    pub fn open(file: OwnedFd) -> io::Result<Inherited> {
+    pub fn open(file: OwnedFd) -> io::Result<InheritedJournal> {
         let file = File::from(file);
         let records = match read_records(&file)? {
             Some(records) => records,
@@ -120,21 +120,23 @@ impl Journal {
         };
         let slots = records.iter().map(|(_, slot)| *slot).collect();
         let extents = records.iter().filter_map(|(record, _)| record.extent()).collect();
-        let space = Space {
+        let space = FreeSpace {
             slots: Allocator::from(1, &slots),
-            extents: Allocator::from(STREAM_EXTENTS, &extents),
-            streams: (0..STREAM_EXTENTS).filter(|n| !extents.contains(n)).collect(),
+            extents: Allocator::from(STREAM_EXTENT_COUNT, &extents),
+            free_stream_extents: (0..STREAM_EXTENT_COUNT)
+                .filter(|n| !extents.contains(n))
+                .collect(),
             idle_ticks: Some(0),
         };
         let journal = Arc::new(Self {
             file,
             space: Mutex::new(space),
-            writes_left: u64::MAX.into(),
+            writes_until_frozen: u64::MAX.into(),
             at_frozen_write: OnceLock::new(),
         });
         let entry = |slot| Entry { journal: Arc::clone(&journal), slot };
         let records = records.into_iter().map(|(record, slot)| (record, entry(slot))).collect();
-        Ok(Inherited { journal, records })
+        Ok(InheritedJournal { journal, records })
     }
 
     /// Stops all writes, so that the next server finds the journal as it is now. Call this before
@@ -145,7 +147,7 @@ impl Journal {
 
     /// Freezes the journal ([`Self::freeze`]) after `writes` more writes.
     pub fn freeze_after(&self, writes: u64) {
-        self.writes_left.store(writes, Ordering::SeqCst);
+        self.writes_until_frozen.store(writes, Ordering::SeqCst);
     }
 
     /// Sets a function that is called in place of each write to a frozen journal. Tests pass a
@@ -156,21 +158,21 @@ impl Journal {
 
     /// Whether the journal is frozen, so that it may lack later writes.
     pub fn is_frozen(&self) -> bool {
-        self.writes_left.load(Ordering::SeqCst) == 0
+        self.writes_until_frozen.load(Ordering::SeqCst) == 0
     }
 
-    fn may_write(&self) -> bool {
+    fn try_count_write(&self) -> bool {
         let less = |left: u64| left.checked_sub(1);
-        let left = self.writes_left.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less);
+        let left = self.writes_until_frozen.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less);
         left.map_err(|_| self.at_frozen_write.get().map(|die| die())).is_ok()
     }
 
-    fn space(&self) -> MutexGuard<'_, Space> {
+    fn space(&self) -> MutexGuard<'_, FreeSpace> {
         self.space.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn write(&self, at: u64, bytes: &[u8]) {
-        if self.may_write()
+        if self.try_count_write()
             && let Err(e) = self.file.write_all_at(bytes, at)
         {
             self.disable(&e.to_string());
@@ -190,8 +192,8 @@ impl Journal {
 
     fn free_pages(&self, extents: std::ops::Range<u32>) {
         let how = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-        let (at, bytes) = (offset_of(extents.start), extents.len() * EXTENT_BYTES);
-        if self.may_write() {
+        let (at, bytes) = (extent_offset(extents.start), extents.len() * EXTENT_BYTES);
+        if self.try_count_write() {
             // An error is ignored: the pages then stay allocated, and are used again with their
             // extent.
             let _ = fallocate(&self.file, how, at as i64, bytes as i64);
@@ -203,11 +205,13 @@ impl Journal {
     pub(crate) fn free_idle_pages(&self) {
         let mut space = self.space();
         space.idle_ticks = match space.idle_ticks {
-            Some(ticks) if ticks < 8 || space.streams.len() < STREAM_EXTENTS as usize => {
+            Some(ticks)
+                if ticks < 8 || space.free_stream_extents.len() < STREAM_EXTENT_COUNT as usize =>
+            {
                 Some(ticks.saturating_add(1))
             }
             Some(_) => {
-                self.free_pages(0..STREAM_EXTENTS);
+                self.free_pages(0..STREAM_EXTENT_COUNT);
                 None
             }
             None => None,
@@ -225,7 +229,7 @@ impl Journal {
     /// sequential writes, whose memory pages are still allocated if the client wrote recently.
     pub(crate) fn new_extent(self: &Arc<Self>, is_for_stream: bool) -> Extent {
         let mut space = self.space();
-        let stream = if is_for_stream { space.streams.pop() } else { None };
+        let stream = if is_for_stream { space.free_stream_extents.pop() } else { None };
         if stream.is_some() {
             space.idle_ticks = Some(0);
         }
@@ -247,7 +251,7 @@ impl Journal {
     }
 
     fn note_record(self: &Arc<Self>, bytes: &[u8]) -> (Record, Option<Extent>) {
-        if bytes.len() <= INLINE_BYTES_MAX {
+        if bytes.len() <= NOTE_IN_SLOT_BYTES_MAX {
             return (Record::Note(bytes.to_vec()), None);
         }
         let extent = self.new_extent(false);
@@ -266,10 +270,10 @@ fn read_records(file: &File) -> io::Result<Option<Vec<(Record, u32)>>> {
     // allocated and never written while a higher slot was.
     let (mut end, mut from) = (0, 0);
     while let Some(data) =
-        lseek(file, from, Whence::SeekData).ok().filter(|at| (*at as u64) < EXTENTS_AT)
+        lseek(file, from, Whence::SeekData).ok().filter(|at| (*at as u64) < EXTENTS_START_OFFSET)
     {
         from = lseek(file, data, Whence::SeekHole)?;
-        end = EXTENTS_AT.min(from as u64);
+        end = EXTENTS_START_OFFSET.min(from as u64);
     }
     let mut slots = vec![0; end as usize];
     file.read_exact_at(&mut slots, 0)?;
@@ -294,11 +298,11 @@ fn read_records(file: &File) -> io::Result<Option<Vec<(Record, u32)>>> {
     Ok(records.map(|records| records.into_iter().flatten().collect()))
 }
 
-fn offset_of(extent: u32) -> u64 {
-    EXTENTS_AT + u64::from(extent) * EXTENT_BYTES as u64
+fn extent_offset(extent: u32) -> u64 {
+    EXTENTS_START_OFFSET + u64::from(extent) * EXTENT_BYTES as u64
 }
 
-impl Inherited {
+impl InheritedJournal {
     /// The journal from which the records were read.
     pub fn journal(&self) -> &Arc<Journal> {
         &self.journal
@@ -334,7 +338,7 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    fn at(&self) -> u64 {
+    fn slot_offset(&self) -> u64 {
         u64::from(self.slot) * SLOT_BYTES as u64
     }
 
@@ -342,8 +346,8 @@ impl Entry {
     pub(crate) fn write(&self, record: &Record) {
         let bytes = codec::encode(record);
         let slot = [&(bytes.len() as u32).to_le_bytes(), &bytes[..]].concat();
-        match slot.len() <= SLOT_BYTES && self.at() < EXTENTS_AT {
-            true => self.journal.write(self.at(), &slot),
+        match slot.len() <= SLOT_BYTES && self.slot_offset() < EXTENTS_START_OFFSET {
+            true => self.journal.write(self.slot_offset(), &slot),
             false => self.journal.disable("a record doesn't fit"),
         }
     }
@@ -351,7 +355,7 @@ impl Entry {
 
 impl Drop for Entry {
     fn drop(&mut self) {
-        self.journal.write(self.at(), &[0; 4]);
+        self.journal.write(self.slot_offset(), &[0; 4]);
         self.journal.space().slots.free.insert(self.slot);
     }
 }
@@ -367,22 +371,22 @@ pub(crate) struct Extent {
 impl Extent {
     pub(crate) fn write(&self, at: usize, bytes: &[u8]) {
         match at + bytes.len() <= EXTENT_BYTES {
-            true => self.journal.write(offset_of(self.number) + at as u64, bytes),
+            true => self.journal.write(extent_offset(self.number) + at as u64, bytes),
             false => self.journal.disable("data doesn't fit into an extent"),
         }
     }
 
     pub(crate) fn read(&self, len: usize) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; len.min(EXTENT_BYTES)];
-        self.journal.file.read_exact_at(&mut bytes, offset_of(self.number))?;
+        self.journal.file.read_exact_at(&mut bytes, extent_offset(self.number))?;
         Ok(bytes)
     }
 }
 
 impl Drop for Extent {
     fn drop(&mut self) {
-        if self.number < STREAM_EXTENTS {
-            return self.journal.space().streams.push(self.number);
+        if self.number < STREAM_EXTENT_COUNT {
+            return self.journal.space().free_stream_extents.push(self.number);
         }
         self.journal.free_pages(self.number..self.number + 1);
         self.journal.space().extents.free.insert(self.number);
@@ -415,7 +419,7 @@ pub(crate) mod tests {
     }
 
     /// Opens the journal again, as the next server would.
-    pub(crate) fn again(journal: &Journal) -> Inherited {
+    pub(crate) fn again(journal: &Journal) -> InheritedJournal {
         journal.freeze();
         Journal::open(journal.as_fd().try_clone_to_owned().expect("a descriptor"))
             .expect("a journal")

@@ -9,14 +9,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Allocates sequence numbers. Clones are cheap, and share the numbers.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Sequencer {
+pub(crate) struct SequenceAllocator {
     state: Arc<Mutex<SequenceState>>,
 }
 
 #[derive(Debug, Default)]
 struct SequenceState {
-    last: u64,
-    open: BTreeSet<u64>,
+    last_allocated: u64,
+    unanswered_numbers: BTreeSet<u64>,
 }
 
 /// Marks the sequence number of a request as unanswered. Drop the ticket when the request has its
@@ -40,18 +40,23 @@ pub fn first_number() -> u64 {
     since.map_or(0, |t| std::time::Duration::from(t).as_micros() as u64)
 }
 
-impl Sequencer {
-    /// Creates an allocator whose first sequence number is `last + 1`.
-    pub(crate) fn after(last: u64) -> Self {
-        Self { state: Arc::new(Mutex::new(SequenceState { last, open: BTreeSet::new() })) }
+impl SequenceAllocator {
+    /// Creates an allocator whose first sequence number is `last_allocated + 1`.
+    pub(crate) fn after(last_allocated: u64) -> Self {
+        Self {
+            state: Arc::new(Mutex::new(SequenceState {
+                last_allocated,
+                unanswered_numbers: BTreeSet::new(),
+            })),
+        }
     }
 
     /// Allocates the next sequence number, which counts as unanswered until the ticket is dropped.
     pub(crate) fn begin(&self) -> Ticket {
         let mut s = lock(&self.state);
-        s.last += 1;
-        let sequence = s.last;
-        s.open.insert(sequence);
+        s.last_allocated += 1;
+        let sequence = s.last_allocated;
+        s.unanswered_numbers.insert(sequence);
         Ticket { sequence, state: Arc::clone(&self.state), entry: None }
     }
 
@@ -66,7 +71,7 @@ impl Sequencer {
     /// Marks a sequence number of the mount's previous server process as unanswered, and returns
     /// its ticket. Call this before this process sends its first request.
     pub(crate) fn inherit(&self, sequence: Sequence, entry: Option<Entry>) -> Ticket {
-        lock(&self.state).open.insert(sequence.0);
+        lock(&self.state).unanswered_numbers.insert(sequence.0);
         Ticket { sequence: sequence.0, state: Arc::clone(&self.state), entry }
     }
 
@@ -74,7 +79,7 @@ impl Sequencer {
     /// numbers.
     pub(crate) fn answered_below(&self) -> Sequence {
         let s = lock(&self.state);
-        Sequence(s.open.first().copied().unwrap_or(s.last + 1))
+        Sequence(s.unanswered_numbers.first().copied().unwrap_or(s.last_allocated + 1))
     }
 }
 
@@ -90,7 +95,7 @@ impl Drop for Ticket {
         // The journal record is erased before the sequence number counts as answered. As long as
         // the next server process could find the record, the metadata plane must keep the reply.
         self.entry = None;
-        lock(&self.state).open.remove(&self.sequence);
+        lock(&self.state).unanswered_numbers.remove(&self.sequence);
     }
 }
 
@@ -100,7 +105,7 @@ mod tests {
 
     #[test]
     fn the_mark_never_passes_an_unanswered_request() {
-        let s = Sequencer::default();
+        let s = SequenceAllocator::default();
         assert_eq!(s.answered_below(), Sequence(1));
         let (a, b, c) = (s.begin(), s.begin(), s.begin());
         assert_eq!((a.sequence().0, b.sequence().0, c.sequence().0), (1, 2, 3));

@@ -4,7 +4,7 @@
 //! A [`Content`] holds the bytes of one version of a file, read under the grant that came with that
 //! version. The bytes are used only while the metadata cache has that same version under a lease.
 
-use crate::base::config::READ_AGE_MAX;
+use crate::base::config::READAHEAD_AGE_MAX;
 use crate::lease::Recent;
 use bytes::Bytes;
 use ebb_metaplane_protocol::attr::Attr;
@@ -13,17 +13,17 @@ use std::time::{Duration, Instant};
 use tokio::sync::OwnedMutexGuard;
 
 /// Maximum size of a file whose bytes are cached.
-const FILE_BYTES_MAX: u64 = 64 << 10;
+const CACHED_FILE_BYTES_MAX: u64 = 64 << 10;
 /// Maximum total size of the cache of small files.
-const BYTES_MAX: usize = 32 << 20;
+const CONTENT_CACHE_BYTES_MAX: usize = 32 << 20;
 /// The memory that an entry takes in addition to its bytes.
-const ENTRY_BYTES: usize = 256;
+const ENTRY_OVERHEAD_BYTES: usize = 256;
 /// Maximum time that a small file's bytes stay in the cache.
-const AGE_MAX: Duration = Duration::from_secs(60);
+const CONTENT_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// The lock on a cache entry whose bytes are being fetched. Readers of the file wait until it is
 /// dropped.
-pub(crate) type Filling = OwnedMutexGuard<Option<Bytes>>;
+pub(crate) type ContentFillGuard = OwnedMutexGuard<Option<Bytes>>;
 
 /// The cached bytes of one version of a small file. `bytes` holds `None` until they are fetched.
 #[derive(Clone)]
@@ -44,11 +44,11 @@ impl Content {
     /// Whether these cached bytes are valid for a file with the attributes `attr`. Each commit,
     /// truncate and change by another tool changes the etag or the lineage, but a writer that dies
     /// makes no commit. So the bytes of a clean file also become invalid when its write generation
-    /// changes, and those of a dirty file after [`READ_AGE_MAX`].
-    pub(crate) fn is_of(&self, attr: &Attr) -> bool {
+    /// changes, and those of a dirty file after [`READAHEAD_AGE_MAX`].
+    pub(crate) fn matches_version(&self, attr: &Attr) -> bool {
         let version = |a: &Attr| (a.inode, a.lineage, a.generation, a.etag, a.ctime);
         version(&self.version) == version(attr)
-            && (!self.version.dirty || self.since.elapsed() < READ_AGE_MAX)
+            && (!self.version.dirty || self.since.elapsed() < READAHEAD_AGE_MAX)
     }
 }
 
@@ -64,10 +64,12 @@ impl Contents {
     /// Returns the cache entry for the file version in `attr`, and creates an unfilled entry if
     /// there is none. `None`: the file is empty, or too large to cache.
     pub(crate) fn of(&self, attr: &Attr) -> Option<Content> {
-        if !(1..=FILE_BYTES_MAX).contains(&attr.size) {
+        if !(1..=CACHED_FILE_BYTES_MAX).contains(&attr.size) {
             return None;
         }
-        if let Some(content) = self.all().get(attr.inode).filter(|content| content.is_of(attr)) {
+        if let Some(content) =
+            self.all().get(attr.inode).filter(|content| content.matches_version(attr))
+        {
             return Some(content.clone());
         }
         let content =
@@ -82,30 +84,35 @@ impl Contents {
         // The old entry is removed first. Otherwise the cache would keep counting the old version's
         // size, which may be smaller.
         all.remove(*inode);
-        all.insert(*inode, content.clone(), *size as usize + ENTRY_BYTES);
-        all.trim(Instant::now(), BYTES_MAX, AGE_MAX);
+        all.insert(*inode, content.clone(), *size as usize + ENTRY_OVERHEAD_BYTES);
+        all.trim(Instant::now(), CONTENT_CACHE_BYTES_MAX, CONTENT_AGE_MAX);
     }
 
     /// The file's bytes, if the cache has them for the version in `attr`.
     pub(crate) fn bytes_of(&self, attr: &Attr) -> Option<Bytes> {
         let all = self.all();
-        all.get(attr.inode).filter(|content| content.is_of(attr))?.bytes.try_lock().ok()?.clone()
+        all.get(attr.inode)
+            .filter(|content| content.matches_version(attr))?
+            .bytes
+            .try_lock()
+            .ok()?
+            .clone()
     }
 
     /// Removes the file's entry from the cache. Returns the entry if it belongs to the version in
     /// `attr`.
     pub(crate) fn take(&self, attr: &Attr) -> Option<Content> {
-        self.all().remove(attr.inode).filter(|content| content.is_of(attr))
+        self.all().remove(attr.inode).filter(|content| content.matches_version(attr))
     }
 
     /// Locks the content of this version for a fetch. `None`: the bytes are cached, another task
     /// fetches them, or the file is empty or too large.
-    pub(crate) fn fill(&self, attr: &Attr) -> Option<Filling> {
+    pub(crate) fn fill(&self, attr: &Attr) -> Option<ContentFillGuard> {
         self.of(attr)?.bytes.try_lock_owned().ok().filter(|bytes| bytes.is_none())
     }
 
     /// Drops the cached files that have reached the maximum age.
     pub(crate) fn expire(&self) {
-        self.all().trim(Instant::now(), BYTES_MAX, AGE_MAX);
+        self.all().trim(Instant::now(), CONTENT_CACHE_BYTES_MAX, CONTENT_AGE_MAX);
     }
 }

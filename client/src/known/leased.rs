@@ -21,11 +21,11 @@ use std::time::{Duration, Instant};
 /// A callback that invalidates inodes in another cache, such as the kernel's. It must drop the
 /// inodes' attributes before it returns. Its result is the time until which that cache may still
 /// use directory entries of these inodes.
-pub type Forget = Box<dyn Fn(&[InodeId], Why) -> Option<Instant> + Send + Sync>;
+pub type Forget = Box<dyn Fn(&[InodeId], InvalidationCause) -> Option<Instant> + Send + Sync>;
 
 /// The reason why cached inodes are invalidated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Why {
+pub enum InvalidationCause {
     /// An operation of this client is about to change the inodes.
     Own,
     /// The leader has recalled the leases, because another client changes the inodes.
@@ -106,7 +106,7 @@ impl NamedInodes {
 pub(crate) struct MetadataCache {
     cache: Mutex<Cache>,
     /// The callbacks that invalidate caches that were filled from this cache, such as the kernel's.
-    callbacks: RwLock<Vec<Forget>>,
+    invalidation_callbacks: RwLock<Vec<Forget>>,
     /// Until when the kernel may still use directory entries that this cache has dropped. The mutex
     /// is held while entries are dropped, so that no watch call confirms their removal to the
     /// leader too early.
@@ -115,7 +115,7 @@ pub(crate) struct MetadataCache {
     /// File systems that may have files open without handles.
     file_systems: Mutex<Vec<Weak<dyn OpenFiles>>>,
     /// Held by the task that returns recalled open leases, so that only one such task runs.
-    returning: Arc<tokio::sync::Mutex<()>>,
+    lease_return_lock: Arc<tokio::sync::Mutex<()>>,
     /// Set until the open files of the mount's previous server process are restored. Meanwhile the
     /// client returns no open lease and no delegation; the leader repeats its recalls later.
     is_taking_over: AtomicBool,
@@ -137,7 +137,7 @@ impl MetadataCache {
 
     /// Records that the open files of the mount's previous server process are restored, so that
     /// recalls are handled from now on.
-    pub(crate) fn taken_over(&self) {
+    pub(crate) fn finish_takeover(&self) {
         self.is_taking_over.store(false, Ordering::SeqCst);
     }
 
@@ -334,7 +334,9 @@ impl MetadataCache {
     /// attributes that are under a valid lease.
     pub(crate) fn is_current(&self, content: &Content) -> bool {
         let cache = self.cache();
-        cache.good_attr(content.version.inode, Instant::now()).is_some_and(|a| content.is_of(a))
+        cache
+            .good_attr(content.version.inode, Instant::now())
+            .is_some_and(|a| content.matches_version(a))
     }
 
     /// Drops a file's cached open lease and its cached bytes. Its next open and read send requests.
@@ -377,7 +379,7 @@ impl MetadataCache {
         drop(cache);
         // If another task is already returning open leases, this recall is skipped. The leader
         // repeats it.
-        let Ok(guard) = Arc::clone(&self.returning).try_lock_owned() else { return };
+        let Ok(guard) = Arc::clone(&self.lease_return_lock).try_lock_owned() else { return };
         let files = self.file_systems();
         let wanted: HashSet<InodeId> = wanted.iter().map(|w| w.0).collect();
         let leased = Arc::clone(self);
@@ -411,18 +413,19 @@ impl MetadataCache {
     }
 
     /// Adds a callback that is called when entries are dropped.
-    pub(crate) fn on_forget(&self, forget: Forget) {
-        self.callbacks.write().unwrap_or_else(PoisonError::into_inner).push(forget);
+    pub(crate) fn on_invalidation(&self, forget: Forget) {
+        self.invalidation_callbacks.write().unwrap_or_else(PoisonError::into_inner).push(forget);
     }
 
     /// Calls the invalidation callbacks of other caches for `inodes`. Returns the latest time until
     /// which one of those caches may still use directory entries of the inodes.
-    fn forgotten(&self, inodes: &[InodeId], why: Why) -> Option<Instant> {
+    fn forgotten(&self, inodes: &[InodeId], why: InvalidationCause) -> Option<Instant> {
         if inodes.is_empty() {
             return None;
         }
-        let callbacks = self.callbacks.read().unwrap_or_else(PoisonError::into_inner);
-        callbacks.iter().filter_map(|forget| forget(inodes, why)).max()
+        let invalidation_callbacks =
+            self.invalidation_callbacks.read().unwrap_or_else(PoisonError::into_inner);
+        invalidation_callbacks.iter().filter_map(|forget| forget(inodes, why)).max()
     }
 
     /// How long another cache, such as the kernel's, may keep `attr`. `None` unless this cache has
@@ -489,7 +492,7 @@ impl MetadataCache {
         }
         drop(cache);
         let inodes: Vec<InodeId> = leases.into_keys().collect();
-        self.forgotten(&inodes, Why::Own);
+        self.forgotten(&inodes, InvalidationCause::Own);
         forgotten
     }
 
@@ -516,7 +519,7 @@ impl MetadataCache {
     pub(crate) fn reset(&self) {
         let mut forgetting = self.forgetting();
         let had = self.cache().reset();
-        *forgetting = self.forgotten(&had, Why::All).max(*forgetting);
+        *forgetting = self.forgotten(&had, InvalidationCause::All).max(*forgetting);
     }
 
     fn forgetting(&self) -> MutexGuard<'_, Option<Instant>> {
@@ -537,7 +540,7 @@ impl MetadataCache {
     /// this cache and from the kernel's.
     pub(crate) fn answered(&self, shard: u8, watch: &Watch, sent: Instant, answer: &WatchReply) {
         self.cache().answered(shard, watch, sent, answer);
-        let used = self.forgotten(&answer.recalled, Why::Others);
+        let used = self.forgotten(&answer.recalled, InvalidationCause::Others);
         let mut forgetting = self.forgetting();
         *forgetting = used.max(*forgetting);
     }

@@ -19,7 +19,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
 /// A gap of this length between two opens or lookups ends a streak (a series in directory order).
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const STREAK_GAP_MAX: Duration = Duration::from_secs(1);
 /// Minimum number of consecutive opens in listing order, before an open prefetches further files.
 const OPEN_STREAK_MIN: u32 = 2;
 /// Minimum number of consecutive lookups in name order, before a lookup prefetches further entries.
@@ -27,7 +27,7 @@ const OPEN_STREAK_MIN: u32 = 2;
 const LOOKUP_STREAK_MIN: u32 = 8;
 /// Maximum number of cached directory entries that one open examines to choose files for
 /// prefetching.
-const STEPS_MAX: usize = 512;
+const ENTRIES_SCANNED_PER_OPEN_MAX: usize = 512;
 
 /// Counts consecutive opens in the order of listings, or consecutive lookups in the order of names.
 #[derive(Default)]
@@ -38,7 +38,7 @@ pub(super) struct Streak {
 
 impl Streak {
     fn length_at(&self, now: Instant) -> u32 {
-        let is_recent = |at| now.saturating_duration_since(at) < PAUSE_MAX;
+        let is_recent = |at| now.saturating_duration_since(at) < STREAK_GAP_MAX;
         if self.last.is_some_and(is_recent) { self.length } else { 0 }
     }
 
@@ -71,7 +71,7 @@ impl Cache {
     /// Counts an open for reading, to detect opens in listing order. Must be called before
     /// [`Self::open_cached`].
     pub fn opens(&mut self, inode: InodeId, now: Instant) {
-        let is_recent = |at: Instant| now.saturating_duration_since(at) < PAUSE_MAX;
+        let is_recent = |at: Instant| now.saturating_duration_since(at) < STREAK_GAP_MAX;
         let opened = |file| self.open_leases.cached.get(file).map(|cached| cached.opened);
         let follows = match opened(inode) {
             Some(None) => true,
@@ -88,7 +88,7 @@ impl Cache {
     }
 
     fn kind_of(&self, entry: &Entry) -> Option<(InodeId, FileKind)> {
-        let Entry::There(inode) = entry else { return None };
+        let Entry::Present(inode) = entry else { return None };
         Some((*inode, self.attrs.get(inode)?.attr.kind))
     }
 
@@ -96,7 +96,8 @@ impl Cache {
     fn file_before(&self, inode: InodeId) -> Option<InodeId> {
         let (dir, name) = self.listed_place(inode)?;
         let before = self.dirs.get(&dir)?.names.range::<[u8], _>((Unbounded, Excluded(name)));
-        let mut before = before.rev().take(STEPS_MAX).filter_map(|(_, e)| self.kind_of(&e.0));
+        let mut before =
+            before.rev().take(ENTRIES_SCANNED_PER_OPEN_MAX).filter_map(|(_, e)| self.kind_of(&e.0));
         before.find(|(_, kind)| *kind == FileKind::File).map(|(file, _)| file)
     }
 
@@ -109,7 +110,7 @@ impl Cache {
         }
         let files = (2 * self.open_streak.length).min(AHEAD_MAX);
         let (mut next, mut at) = (Vec::new(), self.listed_place(inode));
-        for _ in 0..STEPS_MAX {
+        for _ in 0..ENTRIES_SCANNED_PER_OPEN_MAX {
             let Some((dir, after)) = at.filter(|_| next.len() < files as usize) else { break };
             let names = self.dirs.get(&dir).map(|dir| &dir.names);
             let entry = names.and_then(|n| n.range::<[u8], _>((Excluded(after), Unbounded)).next());

@@ -13,31 +13,31 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of inodes with cached attributes. `NAMES_MAX` is the same for directory entries.
 /// A client whose cache is full clears it.
-const ATTRS_MAX: usize = 100_000;
+const CACHED_ATTRS_MAX: usize = 100_000;
 const NAMES_MAX: usize = 100_000;
 /// How long cached attributes are used without a request. The leader compares an inode with the S3
 /// bucket only if a client has asked for it within the last minute, so clients must keep asking for
 /// the inodes in use.
-const ASKED_MAX: Duration = Duration::from_secs(30);
+const ATTRS_TTL: Duration = Duration::from_secs(30);
 /// How long the cached attributes of a dirty file (one that is not in S3 yet) are used without a
 /// request. The file may be flushed at any moment, and the leader checks the new object only after
 /// the next request.
-const DIRTY_ASKED_MAX: Duration = Duration::from_secs(4);
+const DIRTY_ATTRS_TTL: Duration = Duration::from_secs(4);
 /// How long the absence of a name is cached, and therefore also a complete listing. The name may
 /// appear in the bucket meanwhile, and the leader checks the bucket only when it gets a request.
-const ABSENT_MAX: Duration = Duration::from_millis(1_000);
+const NEGATIVE_ENTRY_TTL: Duration = Duration::from_millis(1_000);
 /// Maximum number of inodes for which the cache remembers when it last dropped them. That record
 /// lets the cache refuse late replies.
 const DROPPED_MAX: usize = 65_536;
 
 pub(super) enum Entry {
-    There(InodeId),
+    Present(InodeId),
     Absent(Instant),
 }
 
 /// A directory in the cache.
 #[derive(Default)]
-pub(super) struct Dir {
+pub(super) struct CachedDir {
     /// The cached entries, each with the metadata shard that reported it. The shards differ only in
     /// the root directory, which has entries of all shards.
     pub(super) names: BTreeMap<Name, (Entry, u8)>,
@@ -51,7 +51,7 @@ pub(super) struct Dir {
 }
 
 /// The cached attributes of one inode, with their lease.
-pub(super) struct Known {
+pub(super) struct CachedAttr {
     pub(super) attr: Attr,
     /// The number of the lease under which the attributes are cached.
     number: u64,
@@ -63,7 +63,7 @@ pub(super) struct Known {
 /// The state of the client's lease from one metadata shard. Each shard has its own leader, and so
 /// grants its own lease.
 #[derive(Default)]
-struct Grantor {
+struct ShardLease {
     epoch: u64,
     /// The number of the last watch call to this metadata shard.
     call: u64,
@@ -106,16 +106,16 @@ pub struct Counts {
 #[derive(Default)]
 pub struct Cache {
     /// The state of the client's lease from each metadata shard, by shard number.
-    grantors: BTreeMap<u8, Grantor>,
-    pub(super) attrs: HashMap<InodeId, Known>,
-    pub(super) dirs: HashMap<InodeId, Dir>,
+    grantors: BTreeMap<u8, ShardLease>,
+    pub(super) attrs: HashMap<InodeId, CachedAttr>,
+    pub(super) dirs: HashMap<InodeId, CachedDir>,
     pub(super) open_leases: OpenLeases,
     pub(super) open_streak: Streak,
     pub(super) lookup_streak: Streak,
     names: usize,
     /// Number of metadata shards whose leases the root directory's cached attributes depend on. 0
     /// if the shards have not reported those attributes together.
-    root_is_of: u8,
+    root_shard_count: u8,
     is_full: bool,
     /// A logical clock that advances each time an inode is dropped from the cache. Comparing it
     /// with a request's [`Ticket`] shows whether the reply is outdated.
@@ -124,10 +124,10 @@ pub struct Cache {
     /// For some inodes in `dropped`: the number of the latest lease whose reply came too late to be
     /// cached. The leader still has that lease on record, and forgets it only if this client
     /// reports the number (R84).
-    unused: HashMap<InodeId, u64>,
+    uncached_lease_numbers: HashMap<InodeId, u64>,
     /// For each inode, the number of this client's operations in flight that change it. Replies
     /// about such an inode are not cached.
-    changing: HashMap<InodeId, u32>,
+    changes_in_flight: HashMap<InodeId, u32>,
     /// Replies are not cached if their request began before the logical `clock` had this value.
     min_ticket_clock: u64,
     counts: Counts,
@@ -163,7 +163,7 @@ impl Cache {
         }
         if answer.epoch != of.epoch {
             let (epoch, call, first_call) = (answer.epoch, of.call, of.first_call);
-            *of = Grantor { epoch, call, first_call, ..Grantor::default() };
+            *of = ShardLease { epoch, call, first_call, ..ShardLease::default() };
             // The shard has a new lease epoch, so all its cached data is invalid. For simplicity
             // the data of other shards is cleared, too; this happens rarely.
             self.clear();
@@ -192,7 +192,7 @@ impl Cache {
         let had = self.attrs.keys().copied().collect();
         self.clear();
         for of in self.grantors.values_mut() {
-            *of = Grantor { call: of.call, first_call: of.call + 1, ..Grantor::default() };
+            *of = ShardLease { call: of.call, first_call: of.call + 1, ..ShardLease::default() };
         }
         had
     }
@@ -207,11 +207,11 @@ impl Cache {
         self.attrs.clear();
         self.dirs.clear();
         self.names = 0;
-        (self.is_full, self.root_is_of) = (false, 0);
+        (self.is_full, self.root_shard_count) = (false, 0);
         self.clock += 1;
         self.min_ticket_clock = self.clock;
         self.dropped.clear();
-        self.unused.clear();
+        self.uncached_lease_numbers.clear();
         self.counts.resets += 1;
     }
 
@@ -225,14 +225,14 @@ impl Cache {
     fn attr_until(&self, inode: InodeId) -> Option<(&Attr, Instant)> {
         let known = self.attrs.get(&inode)?;
         let until = match inode {
-            InodeId::ROOT if self.root_is_of > 1 => {
-                (0..self.root_is_of).map(|shard| self.until(shard)).min().flatten()
+            InodeId::ROOT if self.root_shard_count > 1 => {
+                (0..self.root_shard_count).map(|shard| self.until(shard)).min().flatten()
             }
             _ => self.until(shard_of(known.number)),
         };
         let Attr { dirty, in_job, kind, .. } = known.attr;
         let awaits_object = dirty && !in_job && kind != FileKind::Directory;
-        let age_max = if awaits_object { DIRTY_ASKED_MAX } else { ASKED_MAX };
+        let age_max = if awaits_object { DIRTY_ATTRS_TTL } else { ATTRS_TTL };
         Some((&known.attr, until?.min(known.asked + age_max)))
     }
 
@@ -263,7 +263,7 @@ impl Cache {
         now: Instant,
     ) -> Option<Duration> {
         match self.dirs.get(&dir)?.names.get(name)? {
-            (Entry::There(there), shard) if *there == inode => {
+            (Entry::Present(there), shard) if *there == inode => {
                 self.until(*shard)?.checked_duration_since(now)
             }
             _ => None,
@@ -278,9 +278,9 @@ impl Cache {
         let known = match known.map(|e| &e.0) {
             // The attributes' own lease is checked, too: the inode may have moved to another
             // metadata shard than its directory entry.
-            Some(Entry::There(inode)) => self.good_attr(*inode, now).cloned().map(Some),
+            Some(Entry::Present(inode)) => self.good_attr(*inode, now).cloned().map(Some),
             Some(Entry::Absent(since)) => {
-                (now.saturating_duration_since(*since) < ABSENT_MAX).then_some(None)
+                (now.saturating_duration_since(*since) < NEGATIVE_ENTRY_TTL).then_some(None)
             }
             None => None,
         };
@@ -302,24 +302,24 @@ impl Cache {
     }
 
     /// Whether a reply may be cached: the inode was not removed from the cache since the request.
-    pub(super) fn may_keep(&self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
+    pub(super) fn may_cache_reply(&self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
         lease.epoch != 0
             && self.grantors.get(&shard_of(lease.epoch)).is_some_and(|of| of.epoch == lease.epoch)
             && ticket.clock >= self.min_ticket_clock
             && self.dropped.get(&inode).is_none_or(|at| *at <= ticket.clock)
-            && !self.changing.contains_key(&inode)
+            && !self.changes_in_flight.contains_key(&inode)
     }
 
-    /// Whether a reply may be cached, as in [`Self::may_keep`]. If not, records the reply's lease
-    /// number, so that the client can later tell the leader that this lease is unused.
+    /// Whether a reply may be cached, as in [`Self::may_cache_reply`]. If not, records the reply's
+    /// lease number, so that the client can later tell the leader that this lease is unused.
     fn accepts(&mut self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
-        let may_keep = self.may_keep(ticket, lease, inode);
+        let may_cache_reply = self.may_cache_reply(ticket, lease, inode);
         let is_of_epoch = lease.epoch == self.epoch(shard_of(lease.epoch));
-        if !may_keep && is_of_epoch && self.dropped.contains_key(&inode) {
-            let latest = self.unused.entry(inode).or_default();
+        if !may_cache_reply && is_of_epoch && self.dropped.contains_key(&inode) {
+            let latest = self.uncached_lease_numbers.entry(inode).or_default();
             *latest = lease.number.max(*latest);
         }
-        may_keep
+        may_cache_reply
     }
 
     /// The epoch of the client's lease in a metadata shard. New open leases belong to this epoch.
@@ -333,7 +333,7 @@ impl Cache {
         if !self.accepts(ticket, lease, attr.inode) {
             return;
         }
-        if self.attrs.len() >= ATTRS_MAX && !self.attrs.contains_key(&attr.inode) {
+        if self.attrs.len() >= CACHED_ATTRS_MAX && !self.attrs.contains_key(&attr.inode) {
             self.is_full = true;
             return;
         }
@@ -345,7 +345,7 @@ impl Cache {
         if self.attrs.get(&attr.inode).is_none_or(|a| is_newer(a.number)) {
             let (attr, number) = (attr.clone(), lease.number);
             let place = self.attrs.get_mut(&attr.inode).and_then(|known| known.place.take());
-            self.attrs.insert(attr.inode, Known { attr, number, asked: ticket.at, place });
+            self.attrs.insert(attr.inode, CachedAttr { attr, number, asked: ticket.at, place });
         }
     }
 
@@ -353,15 +353,15 @@ impl Cache {
     /// are valid only while the lease from every shard is.
     pub fn store_root(&mut self, ticket: Ticket, leases: &[Lease], attr: &Attr) {
         let keeps = |(shard, lease): (u8, &Lease)| {
-            shard_of(lease.epoch) == shard && self.may_keep(ticket, *lease, attr.inode)
+            shard_of(lease.epoch) == shard && self.may_cache_reply(ticket, *lease, attr.inode)
         };
         if (0..).zip(leases).all(keeps)
             && let (Some(first), Ok(shards)) = (leases.first(), u8::try_from(leases.len()))
         {
             let (number, asked) = (first.number, ticket.at);
-            let known = Known { attr: attr.clone(), number, asked, place: None };
+            let known = CachedAttr { attr: attr.clone(), number, asked, place: None };
             self.attrs.insert(attr.inode, known);
-            self.root_is_of = shards;
+            self.root_shard_count = shards;
         }
     }
 
@@ -384,11 +384,11 @@ impl Cache {
             self.is_full = true;
             return;
         }
-        let entry = attr.map_or(Entry::Absent(ticket.at), |a| Entry::There(a.inode));
+        let entry = attr.map_or(Entry::Absent(ticket.at), |a| Entry::Present(a.inode));
         if let Some(known) = attr.and_then(|attr| self.attrs.get_mut(&attr.inode)) {
             known.place = Some((dir, name.to_vec()));
         }
-        let Dir { names, number, .. } = self.dirs.entry(dir).or_default();
+        let CachedDir { names, number, .. } = self.dirs.entry(dir).or_default();
         *number = lease.number.max(*number);
         let entry = (entry, shard_of(lease.number));
         self.names += usize::from(names.insert(name.to_vec(), entry).is_none());
@@ -405,7 +405,8 @@ impl Cache {
         page: &[DirEntry],
         is_all: bool,
     ) {
-        if self.attrs.len() + page.len() > ATTRS_MAX || self.names + page.len() >= NAMES_MAX {
+        if self.attrs.len() + page.len() > CACHED_ATTRS_MAX || self.names + page.len() >= NAMES_MAX
+        {
             return;
         }
         for e in page.iter().filter(|e| e.known == KnownPart::Attrs) {
@@ -438,7 +439,7 @@ impl Cache {
     /// Whether the cache has all names of a directory.
     pub(super) fn is_listed(&self, dir: InodeId, now: Instant) -> bool {
         self.dirs.get(&dir).is_some_and(|dir| {
-            dir.complete.is_some_and(|at| now.saturating_duration_since(at) < ABSENT_MAX)
+            dir.complete.is_some_and(|at| now.saturating_duration_since(at) < NEGATIVE_ENTRY_TTL)
                 && self.until(shard_of(dir.number)).is_some_and(|until| now < until)
         })
     }
@@ -448,7 +449,7 @@ impl Cache {
     pub fn listing(&mut self, dir: InodeId, limit: usize, now: Instant) -> Option<Vec<DirEntry>> {
         let names = self.dirs.get(&dir).filter(|_| self.is_listed(dir, now)).map(|dir| &dir.names);
         let entry = |(name, (entry, _)): (&Name, &(Entry, u8))| {
-            let Entry::There(inode) = entry else { return None };
+            let Entry::Present(inode) = entry else { return None };
             let known = KnownPart::Attrs;
             let attr = self.good_attr(*inode, now).cloned();
             Some(attr.map(|attr| DirEntry { name: name.clone(), attr, known }))
@@ -464,7 +465,7 @@ impl Cache {
         self.clock += 1;
         if self.dropped.len() >= DROPPED_MAX {
             self.dropped.clear();
-            self.unused.clear();
+            self.uncached_lease_numbers.clear();
             self.min_ticket_clock = self.clock;
         }
         self.dropped.insert(inode, self.clock);
@@ -481,7 +482,7 @@ impl Cache {
 
     /// Removes attributes. Returns the number of the latest lease on them.
     fn drop_attr(&mut self, inode: InodeId) -> Option<u64> {
-        self.attrs.remove(&inode).map(|a| a.number).max(self.unused.remove(&inode))
+        self.attrs.remove(&inode).map(|a| a.number).max(self.uncached_lease_numbers.remove(&inode))
     }
 
     /// Removes the names in a directory. Returns the number of the latest lease on them.
@@ -494,7 +495,7 @@ impl Cache {
     /// The inode that a cached name points to, even if the name's lease has ended.
     pub fn remembers(&self, dir: InodeId, name: &[u8]) -> Option<InodeId> {
         match self.dirs.get(&dir)?.names.get(name)?.0 {
-            Entry::There(inode) => Some(inode),
+            Entry::Present(inode) => Some(inode),
             Entry::Absent(_) => None,
         }
     }
@@ -502,7 +503,7 @@ impl Cache {
     /// Whether the cache has at least one existing entry of the directory, even under a lease that
     /// has ended.
     pub fn has_entry(&self, dir: InodeId) -> bool {
-        let exists = |(entry, _): &(Entry, u8)| matches!(entry, Entry::There(_));
+        let exists = |(entry, _): &(Entry, u8)| matches!(entry, Entry::Present(_));
         self.dirs.get(&dir).is_some_and(|dir| dir.names.values().any(exists))
     }
 
@@ -520,7 +521,8 @@ impl Cache {
         self.note_drop(dir);
         self.withdraw(dir);
         let number = self.drop_attr(dir);
-        let Some(Dir { names, number: latest, complete, .. }) = self.dirs.get_mut(&dir) else {
+        let Some(CachedDir { names, number: latest, complete, .. }) = self.dirs.get_mut(&dir)
+        else {
             return Some((number?, false));
         };
         *complete = None;
@@ -538,7 +540,7 @@ impl Cache {
     /// for the request's `recall_exempt` list, which tells the leader that no recall is needed in
     /// the current epoch of `shard`.
     pub fn begin_change(&mut self, inode: InodeId, shard: u8) -> (InodeId, u64) {
-        *self.changing.entry(inode).or_default() += 1;
+        *self.changes_in_flight.entry(inode).or_default() += 1;
         (inode, self.epoch(shard))
     }
 
@@ -547,8 +549,8 @@ impl Cache {
     /// applied, [`Self::reset`] must be called first.
     pub fn end_change(&mut self, inodes: &[InodeId], store: impl FnOnce(&mut Self)) {
         for inode in inodes {
-            if let Some(others @ 1..) = self.changing.remove(inode).map(|all| all - 1) {
-                self.changing.insert(*inode, others);
+            if let Some(others @ 1..) = self.changes_in_flight.remove(inode).map(|all| all - 1) {
+                self.changes_in_flight.insert(*inode, others);
             }
         }
         store(self);

@@ -87,7 +87,7 @@ impl Cache {
     /// Whether an open lease may be used: the present leader has granted it, and the file was
     /// neither recalled nor returned since the request.
     pub fn may_use_open_lease(&self, ticket: Ticket, lease: Lease, inode: InodeId) -> bool {
-        self.may_keep(ticket, lease, inode)
+        self.may_cache_reply(ticket, lease, inode)
     }
 
     /// Caches the open lease on a file from a reply. Returns `false` if the lease may not be used;

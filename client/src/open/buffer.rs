@@ -8,7 +8,7 @@
 
 use crate::journal::file::{Entry, Extent, Journal};
 use crate::journal::saved::{Record, SavedSegment};
-use crate::journal::sequence::{Sequencer, Ticket};
+use crate::journal::sequence::{SequenceAllocator, Ticket};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,19 +23,19 @@ pub(crate) type SegmentId = u64;
 const DIRTY_SEGMENTS_MAX: usize = 1024;
 /// If the first write into a segment has at least this many bytes, more writes will probably
 /// follow. So the segment's memory is allocated at its full size.
-const STREAM_BYTES: usize = 256 << 10;
+const STREAMING_WRITE_BYTES_MIN: usize = 256 << 10;
 
-struct Dirty {
+struct DirtySegment {
     id: SegmentId,
     data: Vec<u8>,
-    created: Instant,
-    copy: Option<JournalCopy>,
+    created_at: Instant,
+    copy: Option<JournaledSegment>,
 }
 
-struct InFlight {
+struct InFlightSegment {
     id: SegmentId,
     data: Bytes,
-    copy: Option<JournalCopy>,
+    copy: Option<JournaledSegment>,
     /// The sequence number under which the mount's previous server process may already have sent
     /// this segment. The segment is sent again under the same number.
     inherited: Option<Ticket>,
@@ -43,13 +43,13 @@ struct InFlight {
 
 /// The journal's copy of one segment of the write buffer: its record, and the extent with its
 /// bytes.
-pub(crate) struct JournalCopy {
+pub(crate) struct JournaledSegment {
     pub(crate) saved: SavedSegment,
     pub(crate) entry: Entry,
     pub(crate) extent: Extent,
 }
 
-impl JournalCopy {
+impl JournaledSegment {
     fn change(&mut self, change: impl FnOnce(&mut SavedSegment)) {
         let before = self.saved;
         change(&mut self.saved);
@@ -63,14 +63,14 @@ impl JournalCopy {
 /// keyed by file offset.
 pub(crate) struct WriteBuffer {
     segment_bytes: u64,
-    dirty: BTreeMap<u64, Dirty>,
-    in_flight: BTreeMap<u64, InFlight>,
+    dirty: BTreeMap<u64, DirtySegment>,
+    in_flight: BTreeMap<u64, InFlightSegment>,
     next_id: SegmentId,
     /// Unsent segments up to this number are sent as soon as possible, even if they are not full.
-    due_upto: SegmentId,
+    last_due_segment: SegmentId,
     /// Whether the file's first short write stays in the buffer instead of being sent at once,
     /// because it may become inline data.
-    keeps_first_write: bool,
+    is_early_first_write_disabled: bool,
     /// The mount's journal, and the number that identifies this open inode in the journal.
     journal: Option<(Arc<Journal>, u64)>,
 }
@@ -83,8 +83,8 @@ impl WriteBuffer {
             dirty: BTreeMap::new(),
             in_flight: BTreeMap::new(),
             next_id: 1,
-            due_upto: 0,
-            keeps_first_write: false,
+            last_due_segment: 0,
+            is_early_first_write_disabled: false,
         }
     }
 
@@ -96,18 +96,24 @@ impl WriteBuffer {
             let start = offset + at as u64;
             let boundary = (start / self.segment_bytes + 1) * self.segment_bytes;
             let len = ((boundary - start) as usize).min(data.len() - at);
-            grown += self.write_within(start, &data[at..at + len], boundary, now);
+            grown += self.write_within_segment(start, &data[at..at + len], boundary, now);
             at += len;
         }
         if self.dirty.len() > DIRTY_SEGMENTS_MAX {
-            self.make_due();
+            self.mark_all_due();
         }
         grown
     }
 
     /// Copies a write that lies within one segment-sized block of the file. `boundary` is the end
     /// offset of that block. Returns the bytes by which the buffer grew.
-    fn write_within(&mut self, start: u64, data: &[u8], boundary: u64, now: Instant) -> usize {
+    fn write_within_segment(
+        &mut self,
+        start: u64,
+        data: &[u8],
+        boundary: u64,
+        now: Instant,
+    ) -> usize {
         let end = start + data.len() as u64;
         // Finds the unsent segment that starts at or before this write, and that the write overlaps
         // or continues.
@@ -137,7 +143,7 @@ impl WriteBuffer {
             (None, None) => {
                 let capacity = (boundary - start) as usize;
                 let mut held = Vec::with_capacity(match data.len() {
-                    n if n >= STREAM_BYTES => capacity,
+                    n if n >= STREAMING_WRITE_BYTES_MIN => capacity,
                     n => n,
                 });
                 held.extend_from_slice(data);
@@ -156,11 +162,11 @@ impl WriteBuffer {
                             .filter(|s| Some(*s) != before),
                     )
                     .collect();
-                let parts: Vec<(u64, Dirty)> =
+                let parts: Vec<(u64, DirtySegment)> =
                     keys.iter().filter_map(|s| self.dirty.remove(s).map(|d| (*s, d))).collect();
                 let old: usize = parts.iter().map(|(_, d)| d.data.len()).sum();
                 let last = parts.iter().map(|(s, d)| s + d.data.len() as u64).fold(end, u64::max);
-                let created = parts.iter().map(|(_, d)| d.created).min().unwrap_or(now);
+                let created_at = parts.iter().map(|(_, d)| d.created_at).min().unwrap_or(now);
                 let mut joined = vec![0; (last - first) as usize];
                 for (s, d) in &parts {
                     let at = (s - first) as usize;
@@ -171,16 +177,16 @@ impl WriteBuffer {
                 let grown = joined.len() - old;
                 // The old segments (`parts`) are dropped only after the merged segment is inserted,
                 // so the journal has the bytes at every moment.
-                self.insert(first, joined, created);
+                self.insert(first, joined, created_at);
                 grown
             }
         }
     }
 
-    fn insert(&mut self, start: u64, data: Vec<u8>, created: Instant) {
+    fn insert(&mut self, start: u64, data: Vec<u8>, created_at: Instant) {
         let copy = self.journal.as_ref().map(|(journal, number)| {
             let is_in_order = start.is_multiple_of(self.segment_bytes);
-            let extent = journal.new_extent(is_in_order || data.len() >= STREAM_BYTES);
+            let extent = journal.new_extent(is_in_order || data.len() >= STREAMING_WRITE_BYTES_MIN);
             extent.write(0, &data);
             let (number, len) = (*number, data.len() as u32);
             let saved = SavedSegment {
@@ -191,10 +197,10 @@ impl WriteBuffer {
                 is_in_flight: false,
                 sequence: None,
             };
-            JournalCopy { saved, entry: journal.add(&Record::Segment(saved)), extent }
+            JournaledSegment { saved, entry: journal.add(&Record::Segment(saved)), extent }
         });
         let id = self.new_id();
-        self.dirty.insert(start, Dirty { id, data, created, copy });
+        self.dirty.insert(start, DirtySegment { id, data, created_at, copy });
     }
 
     fn new_id(&mut self) -> SegmentId {
@@ -208,16 +214,16 @@ impl WriteBuffer {
     /// segments.
     pub(crate) fn inherit(
         &mut self,
-        mut copies: Vec<JournalCopy>,
+        mut copies: Vec<JournaledSegment>,
         end: u64,
-        sequences: &Sequencer,
+        sequences: &SequenceAllocator,
         now: Instant,
     ) -> std::io::Result<(Vec<(u64, Bytes)>, usize)> {
         let (mut ready, mut bytes) = (Vec::new(), 0);
         // If the process died during a merge, the journal has the merged segment and its parts. The
         // merged segment is the longest, so it comes first, and the parts are skipped.
         copies.sort_by_key(|copy| std::cmp::Reverse(copy.saved.len));
-        let mut restored: Vec<JournalCopy> = Vec::new();
+        let mut restored: Vec<JournaledSegment> = Vec::new();
         for copy in copies {
             let is_part = |whole: &SavedSegment, part: &SavedSegment| {
                 !part.is_in_flight
@@ -237,9 +243,9 @@ impl WriteBuffer {
                 let (data, inherited) =
                     (Bytes::from(data), sequence.map(|s| sequences.inherit(s, None)));
                 ready.push((sequence.is_none(), start, data.clone()));
-                self.in_flight.insert(start, InFlight { id, data, copy, inherited });
+                self.in_flight.insert(start, InFlightSegment { id, data, copy, inherited });
             } else {
-                self.dirty.insert(start, Dirty { id, data, created: now, copy });
+                self.dirty.insert(start, DirtySegment { id, data, created_at: now, copy });
             }
         }
         // Segments that already have a sequence number are sent first. A data node remembers only a
@@ -250,8 +256,8 @@ impl WriteBuffer {
     }
 
     /// Returns the sequence number for sending the in-flight segment at the offset `start`, and
-    /// records the number in the journal. The ticket must live until [`Self::complete`].
-    pub(crate) fn ticket(&mut self, start: u64, sequences: &Sequencer) -> Ticket {
+    /// records the number in the journal. The ticket must live until [`Self::complete_segment`].
+    pub(crate) fn ticket(&mut self, start: u64, sequences: &SequenceAllocator) -> Ticket {
         let Some(in_flight) = self.in_flight.get_mut(&start) else { return sequences.begin() };
         let ticket = in_flight.inherited.take().unwrap_or_else(|| sequences.begin());
         if let Some(copy) = &mut in_flight.copy {
@@ -264,38 +270,39 @@ impl WriteBuffer {
     /// files are written in one call and then closed. This way their data is sent while the program
     /// still sets times and modes. Later writes are collected as usual.
     pub(crate) fn send_first_write_early(&mut self) {
-        let first = self.next_id == 2 && self.due_upto == 0 && !self.keeps_first_write;
-        if first && self.dirty.values().all(|d| d.data.len() < STREAM_BYTES) {
-            self.make_due();
+        let first =
+            self.next_id == 2 && self.last_due_segment == 0 && !self.is_early_first_write_disabled;
+        if first && self.dirty.values().all(|d| d.data.len() < STREAMING_WRITE_BYTES_MIN) {
+            self.mark_all_due();
         }
     }
 
     /// Turns [`Self::send_first_write_early`] off. Used for a new file whose bytes may be sent as
     /// inline data instead.
-    pub(crate) fn keep_first_write(&mut self) {
-        self.keeps_first_write = true;
+    pub(crate) fn disable_early_first_write(&mut self) {
+        self.is_early_first_write_disabled = true;
     }
 
     /// Marks all buffered segments for sending, even those that aren't full. Returns the newest
-    /// segment's number, for [`Self::pending_upto`].
-    pub(crate) fn make_due(&mut self) -> SegmentId {
-        self.due_upto = self.next_id - 1;
-        self.due_upto
+    /// segment's number, for [`Self::has_segments_up_to`].
+    pub(crate) fn mark_all_due(&mut self) -> SegmentId {
+        self.last_due_segment = self.next_id - 1;
+        self.last_due_segment
     }
 
     /// Marks all buffered segments for sending, if any unsent segment was created at or before
     /// `limit`. Returns whether that was so.
-    pub(crate) fn make_due_if_older(&mut self, limit: Instant) -> bool {
-        let old = self.dirty.values().any(|d| d.created <= limit);
+    pub(crate) fn mark_all_due_if_older(&mut self, limit: Instant) -> bool {
+        let old = self.dirty.values().any(|d| d.created_at <= limit);
         if old {
-            self.make_due();
+            self.mark_all_due();
         }
         old
     }
 
     /// Takes the unsent segments that may be sent now: those that are full or marked for sending,
     /// and overlap no segment in flight. They count as in flight from now on.
-    pub(crate) fn take_ready(&mut self) -> Vec<(u64, Bytes)> {
+    pub(crate) fn take_sendable_segments(&mut self) -> Vec<(u64, Bytes)> {
         let mut out = Vec::new();
         let ready: Vec<u64> = self
             .dirty
@@ -303,18 +310,20 @@ impl WriteBuffer {
             .filter(|(start, d)| {
                 let end = **start + d.data.len() as u64;
                 let full = end.is_multiple_of(self.segment_bytes);
-                (full || d.id <= self.due_upto) && !self.overlaps_in_flight(**start, end)
+                (full || d.id <= self.last_due_segment) && !self.overlaps_in_flight(**start, end)
             })
             .map(|(start, _)| *start)
             .collect();
         for start in ready {
-            if let Some(Dirty { id, data, mut copy, .. }) = self.dirty.remove(&start) {
+            if let Some(DirtySegment { id, data, mut copy, .. }) = self.dirty.remove(&start) {
                 let data = Bytes::from(data);
                 if let Some(copy) = &mut copy {
                     copy.change(|saved| saved.is_in_flight = true);
                 }
-                self.in_flight
-                    .insert(start, InFlight { id, data: data.clone(), copy, inherited: None });
+                self.in_flight.insert(
+                    start,
+                    InFlightSegment { id, data: data.clone(), copy, inherited: None },
+                );
                 out.push((start, data));
             }
         }
@@ -329,23 +338,23 @@ impl WriteBuffer {
     }
 
     /// Removes an in-flight segment that was acknowledged or has failed. Returns its length.
-    pub(crate) fn complete(&mut self, start: u64) -> usize {
+    pub(crate) fn complete_segment(&mut self, start: u64) -> usize {
         self.in_flight.remove(&start).map_or(0, |f| f.data.len())
     }
 
     /// Whether a segment with a number up to `mark` is still unsent or in flight.
-    pub(crate) fn pending_upto(&self, mark: SegmentId) -> bool {
+    pub(crate) fn has_segments_up_to(&self, mark: SegmentId) -> bool {
         self.dirty.values().any(|d| d.id <= mark) || self.in_flight.values().any(|f| f.id <= mark)
     }
 
     /// Whether no segment is being sent.
-    pub(crate) fn is_unsent(&self) -> bool {
+    pub(crate) fn has_nothing_in_flight(&self) -> bool {
         self.in_flight.is_empty()
     }
 
     /// The file's content according to the unsent segments: their bytes from offset 0 on, with
     /// zeros in the gaps.
-    pub(crate) fn whole(&self) -> Vec<u8> {
+    pub(crate) fn contiguous_bytes(&self) -> Vec<u8> {
         let mut all = Vec::with_capacity(self.end() as usize);
         for (start, segment) in &self.dirty {
             all.resize(*start as usize, 0);
@@ -425,13 +434,13 @@ mod tests {
                         held += buffer.write(at as u64, &data, Instant::now());
                     }
                     6 => {
-                        buffer.make_due();
+                        buffer.mark_all_due();
                     }
-                    7 => flights.extend(buffer.take_ready()),
+                    7 => flights.extend(buffer.take_sendable_segments()),
                     _ if !flights.is_empty() => {
                         let (at, data) = flights.swap_remove(rng.random_range(0..flights.len()));
                         node[at as usize..at as usize + data.len()].copy_from_slice(&data);
-                        held -= buffer.complete(at);
+                        held -= buffer.complete_segment(at);
                     }
                     _ => {}
                 }
@@ -448,12 +457,12 @@ mod tests {
                     + buffer.in_flight.values().map(|f| f.data.len()).sum::<usize>();
                 assert_eq!(total, held, "seed {seed} step {step}: bytes are counted");
             }
-            let mark = buffer.make_due();
-            while buffer.pending_upto(mark) {
-                flights.extend(buffer.take_ready());
+            let mark = buffer.mark_all_due();
+            while buffer.has_segments_up_to(mark) {
+                flights.extend(buffer.take_sendable_segments());
                 let (at, data) = flights.pop().expect("a pending segment is in flight");
                 node[at as usize..at as usize + data.len()].copy_from_slice(&data);
-                buffer.complete(at);
+                buffer.complete_segment(at);
             }
             assert!(buffer.is_empty(), "seed {seed}");
             assert_eq!(node, model, "seed {seed}");
@@ -475,12 +484,12 @@ mod tests {
                 journal = found.journal;
                 let copy = |(record, entry)| match record {
                     Record::Segment(saved) => {
-                        JournalCopy { saved, entry, extent: journal.extent(saved.extent) }
+                        JournaledSegment { saved, entry, extent: journal.extent(saved.extent) }
                     }
                     other => panic!("{other:?}"),
                 };
                 let copies = found.records.into_iter().map(copy).collect();
-                let (sequences, now) = (Sequencer::after(life << 20), Instant::now());
+                let (sequences, now) = (SequenceAllocator::after(life << 20), Instant::now());
                 let mut buffer = WriteBuffer::new(SEGMENT, Some((Arc::clone(&journal), 1)));
                 let is_last = life == 6;
                 journal.freeze_after(if is_last { u64::MAX } else { rng.random_range(1..150) });
@@ -495,21 +504,21 @@ mod tests {
                             (rng.random_range(0..512 - data.len()), data)
                         });
                         buffer.write(*at as u64, data, now);
-                        flights.extend(buffer.take_ready());
+                        flights.extend(buffer.take_sendable_segments());
                         if !journal.is_frozen() {
                             model[*at..*at + data.len()].copy_from_slice(data);
                             (end, unreturned) = (buffer.end(), None);
                         }
                     } else if flights.is_empty() {
-                        buffer.make_due();
-                        flights.extend(buffer.take_ready());
+                        buffer.mark_all_due();
+                        flights.extend(buffer.take_sendable_segments());
                     } else {
                         let (at, data) = flights.swap_remove(rng.random_range(0..flights.len()));
                         let ticket = buffer.ticket(at, &sequences);
                         if !journal.is_frozen() && applied.insert(ticket.sequence()) {
                             node[at as usize..][..data.len()].copy_from_slice(&data);
                         }
-                        buffer.complete(at);
+                        buffer.complete_segment(at);
                     }
                 }
             }
@@ -523,7 +532,7 @@ mod tests {
         for i in 0..32u64 {
             b.write(i * 8, &[i as u8; 8], Instant::now());
         }
-        let flights = b.take_ready();
+        let flights = b.take_sendable_segments();
         assert_eq!(flights.iter().map(|(s, _)| *s).collect::<Vec<_>>(), [0, 64, 128, 192]);
         assert!(flights.iter().all(|(_, d)| d.len() == SEGMENT));
     }
@@ -533,38 +542,41 @@ mod tests {
         let mut b = WriteBuffer::new(1 << 20, None);
         b.write(0, &[1; 10], Instant::now());
         b.send_first_write_early();
-        assert_eq!(b.take_ready().len(), 1);
+        assert_eq!(b.take_sendable_segments().len(), 1);
         b.write(10, &[2; 10], Instant::now());
         b.send_first_write_early();
-        assert!(b.take_ready().is_empty(), "the second write is collected");
+        assert!(b.take_sendable_segments().is_empty(), "the second write is collected");
         let mut stream = WriteBuffer::new(1 << 20, None);
-        stream.write(0, &[1; STREAM_BYTES], Instant::now());
+        stream.write(0, &[1; STREAMING_WRITE_BYTES_MIN], Instant::now());
         stream.send_first_write_early();
-        assert!(stream.take_ready().is_empty(), "a long write is sent in whole segments");
+        assert!(
+            stream.take_sendable_segments().is_empty(),
+            "a long write is sent in whole segments"
+        );
     }
 
     #[test]
     fn a_first_write_that_may_become_inline_data_stays_in_the_buffer() {
         let mut b = WriteBuffer::new(1 << 20, None);
-        b.keep_first_write();
+        b.disable_early_first_write();
         b.write(0, &[1; 10], Instant::now());
         b.send_first_write_early();
-        assert!(b.take_ready().is_empty());
+        assert!(b.take_sendable_segments().is_empty());
     }
 
     #[test]
     fn a_segment_waits_for_an_overlapping_flight() {
         let mut b = WriteBuffer::new(SEGMENT, None);
         b.write(0, &[1; 10], Instant::now());
-        b.make_due();
-        assert_eq!(b.take_ready().len(), 1);
+        b.mark_all_due();
+        assert_eq!(b.take_sendable_segments().len(), 1);
         b.write(5, &[2; 10], Instant::now());
-        let mark = b.make_due();
-        assert!(b.take_ready().is_empty(), "the older write is not acknowledged");
-        assert_eq!(b.complete(0), 10);
-        assert_eq!(b.take_ready().len(), 1);
-        assert!(b.pending_upto(mark));
-        b.complete(5);
-        assert!(!b.pending_upto(mark));
+        let mark = b.mark_all_due();
+        assert!(b.take_sendable_segments().is_empty(), "the older write is not acknowledged");
+        assert_eq!(b.complete_segment(0), 10);
+        assert_eq!(b.take_sendable_segments().len(), 1);
+        assert!(b.has_segments_up_to(mark));
+        b.complete_segment(5);
+        assert!(!b.has_segments_up_to(mark));
     }
 }

@@ -4,7 +4,7 @@
 use crate::Result;
 use crate::base::deadline::lock_until;
 use crate::base::error::ClientError;
-use crate::connection::change::Sending;
+use crate::connection::change::SendOptions;
 use crate::journal::saved::Purpose;
 use crate::journal::sequence::Ticket;
 use crate::open::inode::OpenInode;
@@ -38,12 +38,13 @@ impl OpenInode {
         let (cluster, purpose) =
             (&self.shared.cluster, Purpose::Commit { inode: self.number, changes });
         let mut ticket = cluster.ticket(purpose);
-        let how = Sending { purpose, same_session: Some(epoch), deadline, reason: None };
+        let how =
+            SendOptions { purpose, required_session_epoch: Some(epoch), deadline, reason: None };
         (cluster.send_change(&mut ticket, op, how).await, ticket)
     }
 
     /// Records a successful commit of the first `changes` changes.
-    fn committed(&self, done: &CommitWrite, changes: u64) {
+    fn record_commit(&self, done: &CommitWrite, changes: u64) {
         self.remove_pending(done, changes);
         let mut state = self.state();
         state.committed_changes = state.committed_changes.max(changes);
@@ -51,10 +52,10 @@ impl OpenInode {
 
     /// Records that a commit has failed because the file's S3 object was replaced. The uncommitted
     /// changes are lost, and each handle reports that once.
-    fn lost(&self, commit: &CommitWrite) {
+    fn record_lost_commit(&self, commit: &CommitWrite) {
         self.mark_stale();
         self.remove_pending(commit, u64::MAX);
-        self.state().fail(ClientError::Stale);
+        self.state().record_write_failure(ClientError::Stale);
     }
 
     /// Removes what the commit `done` has included from the inode's uncommitted changes. Values
@@ -65,8 +66,12 @@ impl OpenInode {
         // If a write was acknowledged after this commit began, the newest end offset stays
         // uncommitted. The next commit must carry an end offset, because only that tells readers
         // that the bytes have changed (R153).
-        let still_pending =
-            state.ends.keys().next_back().copied().filter(|_| state.last_ack > changes);
+        let still_pending = state
+            .ends
+            .keys()
+            .next_back()
+            .copied()
+            .filter(|_| state.last_ack_change_number > changes);
         for (generation, end) in done.ends.iter().filter(|(of, _)| Some(*of) != still_pending) {
             if state.ends.get(generation).is_some_and(|now| now <= end) {
                 state.ends.remove(generation);
@@ -92,11 +97,11 @@ impl OpenInode {
         if state.set.mtime == done.set.mtime {
             state.set.mtime = None;
         }
-        if !state.uncommitted() {
+        if !state.has_uncommitted_changes() {
             state.ctime = None;
         }
         state.is_new = false;
-        state.uncommitted_since = state.uncommitted().then(Instant::now);
+        state.uncommitted_since = state.has_uncommitted_changes().then(Instant::now);
     }
 
     /// Commits all changes that were recorded before this call: the end offsets and times of
@@ -105,7 +110,7 @@ impl OpenInode {
     pub(crate) async fn commit(self: &Arc<Self>) -> Result<()> {
         let wanted = self.state().changes;
         let deadline = self.shared.cluster.deadline();
-        let _guard = lock_until(&self.committing, deadline).await?;
+        let _guard = lock_until(&self.commit_lock, deadline).await?;
         let covered = {
             let state = self.state();
             // A new file's first commit runs even without changes, because it clears `is_new`.
@@ -115,7 +120,7 @@ impl OpenInode {
         if covered { Ok(()) } else { self.commit_locked(deadline).await }
     }
 
-    /// Like [`Self::commit`], for a caller that has locked `committing`.
+    /// Like [`Self::commit`], for a caller that has locked `commit_lock`.
     pub(crate) async fn commit_locked(
         self: &Arc<Self>,
         deadline: ebb_rpc::awake::Instant,
@@ -134,19 +139,19 @@ impl OpenInode {
         let Some((commit, changes)) = self.pending_commit() else {
             let mut state = self.state();
             state.is_new = false;
-            let lost = state.stale && state.uncommitted();
+            let lost = state.stale && state.has_uncommitted_changes();
             return if lost { Err(ClientError::Stale) } else { Ok(()) };
         };
         // The commit needs a handle that is open in the current session. If the session expires
         // meanwhile, the next attempt opens a new handle (PROTOCOL §5).
         for _ in 0..3 {
-            let remote = self.live_handle(true, deadline).await.inspect_err(|e| {
+            let remote = self.current_session_handle(true, deadline).await.inspect_err(|e| {
                 if matches!(e, ClientError::Stale) {
-                    self.lost(&commit);
+                    self.record_lost_commit(&commit);
                 }
             })?;
             let op = op_of(commit.clone(), remote.handle);
-            let _own = self.own_commit(&commit);
+            let _own = self.expect_etag_of_commit(&commit);
             let (reply, _ticket) = self.send_commit(&op, changes, remote.epoch, deadline).await;
             match reply {
                 Ok((
@@ -157,7 +162,7 @@ impl OpenInode {
                     // The reply's attributes are stored before the uncommitted changes are cleared.
                     // In the other order, a `stat` in between would see neither.
                     self.state().update_attr(attr);
-                    self.committed(&commit, changes);
+                    self.record_commit(&commit, changes);
                     return Ok(());
                 }
                 Ok(_) => return Err(ClientError::Metadata("no attributes in the reply".into())),
@@ -168,7 +173,7 @@ impl OpenInode {
                     return Err(e);
                 }
                 Err(ClientError::Fs(FsError::Stale | FsError::NotFound)) => {
-                    self.lost(&commit);
+                    self.record_lost_commit(&commit);
                     return Err(ClientError::Stale);
                 }
                 Err(e) => return Err(e),
@@ -184,7 +189,7 @@ impl OpenInode {
             if !state.is_write_through {
                 return Ok(());
             }
-            state.flush_requested_at = Some(state.committed_changes);
+            state.committed_changes_at_last_flush = Some(state.committed_changes);
         }
         self.shared.cluster.store(self.id).await
     }
@@ -220,10 +225,10 @@ impl OpenInode {
         state.note_uncommitted();
         state.last_set = state.changes;
         if state.is_new && !state.buffer.is_empty() && !state.can_inline() {
-            state.buffer.make_due();
-            let ready = state.buffer.take_ready();
+            state.buffer.mark_all_due();
+            let ready = state.buffer.take_sendable_segments();
             drop(state);
-            self.send_all(ready);
+            self.send_segments(ready);
         }
         true
     }
@@ -231,8 +236,8 @@ impl OpenInode {
     /// Waits for a running commit, which may carry deferred attribute changes. Otherwise a later
     /// attribute change could overtake them, and be overwritten.
     pub(crate) async fn wait_for_deferred_attrs(&self) -> Result<()> {
-        if self.state().uncommitted() {
-            drop(lock_until(&self.committing, self.shared.cluster.deadline()).await?);
+        if self.state().has_uncommitted_changes() {
+            drop(lock_until(&self.commit_lock, self.shared.cluster.deadline()).await?);
         }
         Ok(())
     }
@@ -255,7 +260,7 @@ impl OpenInode {
     pub(crate) fn note_truncate(&self, attr: &ebb_metaplane_protocol::Attr) {
         let mut state = self.state();
         state.ends.clear();
-        state.flush_requested_at = None;
+        state.committed_changes_at_last_flush = None;
         // The truncate is later than the uncommitted writes, so its times replace theirs.
         (state.mtime, state.ctime) = (None, None);
         state.set.mtime = None;

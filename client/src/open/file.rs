@@ -24,7 +24,7 @@ pub struct FileHandle(pub u64);
 impl FileHandle {
     /// Whether the file was opened for writing. The handle's lowest bit stores this, so that the
     /// mount's next server process knows it even without a journal.
-    pub(crate) fn writes(self) -> bool {
+    pub(crate) fn is_for_writing(self) -> bool {
         self.0 & 1 == 1
     }
 }

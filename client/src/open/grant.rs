@@ -37,7 +37,7 @@ impl GrantState {
     }
 
     /// Whether this grant is at least as new as `other`.
-    pub(crate) fn newer_than(&self, other: &Self) -> bool {
+    pub(crate) fn is_at_least_as_new_as(&self, other: &Self) -> bool {
         (self.epoch, self.grant.tag()) >= (other.epoch, other.grant.tag())
     }
 }
@@ -52,7 +52,7 @@ impl OpenInode {
         refused: Option<&Arc<GrantState>>,
         deadline: Instant,
     ) -> Result<Arc<GrantState>> {
-        match self.usable(write_end, refused)? {
+        match self.usable_cached_grant(write_end, refused)? {
             Some(grant) => Ok(grant),
             None => self.regrant(write_end, refused, deadline).await,
         }
@@ -65,21 +65,21 @@ impl OpenInode {
         refused: Option<&Arc<GrantState>>,
         deadline: Instant,
     ) -> Result<Arc<GrantState>> {
-        let _guard = lock_until(&self.granting, deadline).await?;
-        if let Some(grant) = self.usable(write_end, refused)? {
+        let _guard = lock_until(&self.grant_lock, deadline).await?;
+        if let Some(grant) = self.usable_cached_grant(write_end, refused)? {
             return Ok(grant);
         }
         let write = write_end.is_some();
         // If this has to open a new handle, the reply brings a grant, too, and no further request
         // is needed.
-        self.live_handle(write, deadline).await?;
-        if let Some(grant) = self.usable(write_end, refused)? {
+        self.current_session_handle(write, deadline).await?;
+        if let Some(grant) = self.usable_cached_grant(write_end, refused)? {
             return Ok(grant);
         }
         let regrant =
             |handle| Op::Regrant { handle, write, write_end: write_end.unwrap_or_default() };
         let (opened, epoch) = self.ask_for_handle(write, deadline, regrant).await?;
-        let grant = self.install(&opened, epoch)?;
+        let grant = self.install_opened(&opened, epoch)?;
         if !grant.allows(write_end) {
             return Err(ClientError::Metadata(
                 "the metadata plane returned a grant with fewer rights than requested".into(),
@@ -99,14 +99,14 @@ impl OpenInode {
         // If the session expires during an attempt, the next attempt opens a handle in the new
         // session. Three attempts are enough for that.
         for _ in 0..3 {
-            let remote = self.live_handle(write, deadline).await?;
+            let remote = self.current_session_handle(write, deadline).await?;
             let op = op(remote.handle);
-            match self.shared.cluster.mutate_by(op, Some(remote.epoch), deadline).await {
+            match self.shared.cluster.mutate_with_deadline(op, Some(remote.epoch), deadline).await {
                 Ok((OpReply::Opened(opened), epoch)) => return Ok((opened, epoch)),
                 Ok(_) => return Err(ClientError::Metadata("no grant in the reply".into())),
                 Err(ClientError::Fs(FsError::SessionExpired)) => continue,
                 Err(ClientError::Fs(FsError::Stale | FsError::NotFound)) => {
-                    if self.released(&remote) {
+                    if self.is_handle_released(&remote) {
                         continue;
                     }
                     self.mark_stale();
@@ -120,20 +120,20 @@ impl OpenInode {
 
     /// Whether this client has closed the handle meanwhile. Then an error for the handle doesn't
     /// mean that the file is gone.
-    fn released(&self, remote: &SessionHandle) -> bool {
+    fn is_handle_released(&self, remote: &SessionHandle) -> bool {
         let state = self.state();
         let mut handles = state.phases.values().filter_map(Phase::handle);
         !handles.any(|r| r.handle == remote.handle && r.epoch == remote.epoch)
     }
 
     /// The cached grant, if it is of the current session, allows the request, and was not refused.
-    fn usable(
+    fn usable_cached_grant(
         &self,
         write_end: Option<u64>,
         refused: Option<&Arc<GrantState>>,
     ) -> Result<Option<Arc<GrantState>>> {
         let (_, epoch) = self.shared.cluster.session.current();
-        self.check_locks(epoch)?;
+        self.fail_if_locks_lost(epoch)?;
         let state = self.state();
         if state.stale {
             return Err(ClientError::Stale);
@@ -152,13 +152,13 @@ impl OpenInode {
     /// Returns a handle for this file that is valid in the current session. If the inode has none,
     /// for example after the session has expired, opens a new handle. Fails with ESTALE if the
     /// file's S3 object was replaced meanwhile (PROTOCOL §5).
-    pub(crate) async fn live_handle(
+    pub(crate) async fn current_session_handle(
         &self,
         write: bool,
         deadline: Instant,
     ) -> Result<SessionHandle> {
         let (_, epoch) = self.shared.cluster.session.current();
-        self.check_locks(epoch)?;
+        self.fail_if_locks_lost(epoch)?;
         let old = {
             let state = self.state();
             let handles = state.phases.values().filter_map(Phase::handle);
@@ -198,17 +198,18 @@ impl OpenInode {
     ) -> Result<Option<SessionHandle>> {
         let open = OpenMode { write, truncate: false };
         let op = Op::Open { inode: self.id, open };
-        let (opened, epoch) = match self.shared.cluster.mutate_by(op, None, deadline).await {
-            Ok((OpReply::Opened(opened), epoch)) => (opened, epoch),
-            Ok(_) => return Err(ClientError::Metadata("no handle in the reply".into())),
-            Err(ClientError::Fs(FsError::Stale | FsError::NotFound)) => {
-                self.mark_stale();
-                return Ok(None);
-            }
-            Err(e) => return Err(e),
-        };
+        let (opened, epoch) =
+            match self.shared.cluster.mutate_with_deadline(op, None, deadline).await {
+                Ok((OpReply::Opened(opened), epoch)) => (opened, epoch),
+                Ok(_) => return Err(ClientError::Metadata("no handle in the reply".into())),
+                Err(ClientError::Fs(FsError::Stale | FsError::NotFound)) => {
+                    self.mark_stale();
+                    return Ok(None);
+                }
+                Err(e) => return Err(e),
+            };
         let remote = SessionHandle { handle: opened.handle, epoch, write };
-        match self.install(&opened, epoch) {
+        match self.install_opened(&opened, epoch) {
             Ok(_) => Ok(Some(remote)),
             Err(ClientError::Stale) => {
                 self.shared.queue_release(remote);
@@ -221,7 +222,7 @@ impl OpenInode {
     /// Stores the attributes and the grant from the leader's reply to an open. If the file's S3
     /// object was replaced (a new lineage), the inode's handles become stale instead, so that data
     /// of two objects is never mixed (PROTOCOL §9).
-    pub(crate) fn install(&self, opened: &Opened, epoch: u64) -> Result<Arc<GrantState>> {
+    pub(crate) fn install_opened(&self, opened: &Opened, epoch: u64) -> Result<Arc<GrantState>> {
         let grant = Arc::new(GrantState::new(opened.grant.clone(), epoch)?);
         // The cached bytes of a small file must not be used from now on. This reply may precede a
         // lock, after which the file must be read again, or it may bring a newer grant.
@@ -234,7 +235,7 @@ impl OpenInode {
         }
         state.update_attr(&opened.attr);
         state.is_write_through |= opened.is_write_through;
-        if state.grant.as_ref().is_none_or(|old| grant.newer_than(old)) {
+        if state.grant.as_ref().is_none_or(|old| grant.is_at_least_as_new_as(old)) {
             state.grant = Some(Arc::clone(&grant));
         }
         Ok(grant)

@@ -7,7 +7,7 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::delegated::Decided;
-use crate::journal::call::unless_aborted;
+use crate::journal::call::unless_interrupted_before_effect;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::phase::Phase;
 use ebb_dataplane_protocol::InlineData;
@@ -26,7 +26,7 @@ impl InodeState {
         self.phases.values().any(Phase::awaits_inline_data)
             && self.is_only_local()
             && self.failures == 0
-            && self.buffer.is_unsent()
+            && self.buffer.has_nothing_in_flight()
             && self.size() <= InlineData::BYTES_MAX as u64
     }
 }
@@ -36,11 +36,11 @@ impl OpenInode {
     /// lost, records a failed write, which each handle reports once.
     pub(crate) async fn sync_inline_data(&self) -> Result<()> {
         let cluster = &self.shared.cluster;
-        let synced = unless_aborted(cluster.sync_queue(cluster.deadline())).await;
+        let synced = unless_interrupted_before_effect(cluster.sync_queue(cluster.deadline())).await;
         let (queue, mut state) = (cluster.queue(), self.state());
         let is_lost = |batch: &mut u64| queue.lost.as_ref().is_some_and(|l| l.contains(batch));
-        if state.inline_batch.take_if(is_lost).is_some() {
-            state.fail(ClientError::UnsyncedLost);
+        if state.inline_data_batch_number.take_if(is_lost).is_some() {
+            state.record_write_failure(ClientError::UnsyncedLost);
         }
         synced
     }
@@ -55,7 +55,7 @@ impl OpenInode {
             let mut state = self.state();
             if !state.can_inline() {
                 return Ok(false);
-            } else if !is_last && !state.uncommitted() {
+            } else if !is_last && !state.has_uncommitted_changes() {
                 state.is_new = false;
                 return Ok(state.buffer.is_empty());
             }
@@ -66,8 +66,8 @@ impl OpenInode {
                 return Decided::Ask;
             }
             let has_data = is_last || !state.buffer.is_empty();
-            let data = || has_data.then(|| InlineData(state.buffer.whole()));
-            let decided = core.fill(self.id, Stat::from(&state.effective()), data, now);
+            let data = || has_data.then(|| InlineData(state.buffer.contiguous_bytes()));
+            let decided = core.fill(self.id, Stat::from(&state.effective_attr()), data, now);
             if let Decided::Made(attr) = &decided {
                 // The journal now has the bytes as part of the queued batch, so the buffer's
                 // segments and their journal copies can be dropped.
@@ -79,7 +79,7 @@ impl OpenInode {
                         *awaits_inline_data = !has_data;
                     }
                 }
-                state.inline_batch = Some(core.queue.begun());
+                state.inline_data_batch_number = Some(core.queue.begun());
                 state.queued(attr);
             }
             decided

@@ -10,11 +10,11 @@ use crate::journal::call::SystemCall;
 use crate::journal::file::{Entry, Journal};
 use crate::journal::saved::{Record, SavedInode};
 use crate::known::contents::Content;
-use crate::open::append::Claim;
+use crate::open::append::AppendClaim;
 use crate::open::buffer::WriteBuffer;
 use crate::open::grant::GrantState;
 use crate::open::phase::Phase;
-use crate::open::readahead::Blocks;
+use crate::open::readahead::ReadaheadBlocks;
 use crate::open::refresh::Refresh;
 use crate::open::shared::Shared;
 use crate::open::writer::WriteShare;
@@ -44,7 +44,7 @@ pub(crate) struct SessionHandle {
 /// journal slot. After a crash, the mount's next server process repeats the writes that were
 /// dropped from that list. That does no harm, because those writes have fixed offsets. An append is
 /// never dropped: the kernel begins no other write to the file while an append waits for its reply.
-const WRITERS_MAX: usize = 32;
+const RECORDED_WRITE_CALLS_MAX: usize = 32;
 
 /// A shared future for the bytes of one readahead block, which may still be in flight.
 pub(crate) type Fetch = SharedFuture<BoxFuture<'static, Result<Bytes>>>;
@@ -60,9 +60,9 @@ pub(crate) struct OpenInode {
     /// Notified when a write was acknowledged or has failed, or a truncate has ended.
     pub(crate) changed: Notify,
     /// Held while a task asks the leader for a grant, so that only one such request is in flight.
-    pub(crate) granting: tokio::sync::Mutex<()>,
+    pub(crate) grant_lock: tokio::sync::Mutex<()>,
     /// Held during a commit, so that only one commit of this inode runs at a time.
-    pub(crate) committing: tokio::sync::Mutex<()>,
+    pub(crate) commit_lock: tokio::sync::Mutex<()>,
     /// The per-user limit on buffered writes that this file's writes also count against, if any.
     /// Set before the first write.
     pub(crate) share: OnceLock<Arc<WriteShare>>,
@@ -72,9 +72,9 @@ pub(crate) struct OpenInode {
 pub(crate) struct InodeState {
     attr: Attr,
     /// When `attr` last came from the metadata plane.
-    pub(crate) attr_at: Instant,
+    pub(crate) attr_fetched_at: Instant,
     /// Whether another client has changed the attributes since they were last fetched.
-    pub(crate) attr_is_old: bool,
+    pub(crate) is_attr_outdated: bool,
     pub(crate) refresh: Refresh,
     pub(crate) lineage: Lineage,
     /// The cached bytes of a small file, from its last open under a lease.
@@ -93,10 +93,10 @@ pub(crate) struct InodeState {
     /// The delegated directory in which the file was created without a request. This stays set
     /// after the file has got a handle, because the close must tell the delegation that it needn't
     /// wait for the file any more.
-    pub(crate) made_in: Option<InodeId>,
+    pub(crate) created_in_delegated_dir: Option<InodeId>,
     /// The number of the queued batch that carries the file's inline data. This stays set after the
     /// file has got a handle, because an fsync through any handle must report a loss of that batch.
-    pub(crate) inline_batch: Option<u64>,
+    pub(crate) inline_data_batch_number: Option<u64>,
     pub(crate) buffer: WriteBuffer,
     /// The end offsets of writes that are acknowledged but not committed: for each write generation
     /// of the file, the highest end offset.
@@ -115,14 +115,14 @@ pub(crate) struct InodeState {
     /// The value of `changes` after the last write.
     pub(crate) last_write: u64,
     /// The value of `changes` after a data node last acknowledged a write.
-    pub(crate) last_ack: u64,
+    pub(crate) last_ack_change_number: u64,
     /// The value of `changes` after the last deferred attribute change.
     pub(crate) last_set: u64,
     /// How many of the `changes` are committed. A caller whose changes are among them needs no
     /// commit.
     pub(crate) committed_changes: u64,
     /// This client's exclusive right to append to the file, if it has it ([`crate::open::append`]).
-    pub(crate) end_claim: Option<Claim>,
+    pub(crate) append_claim: Option<AppendClaim>,
     /// Whether this client has created the file, and not committed it yet. Meanwhile attribute
     /// changes are deferred to the first commit.
     pub(crate) is_new: bool,
@@ -131,17 +131,17 @@ pub(crate) struct InodeState {
     /// Number of failed background writes. Each open file remembers how many it has reported.
     pub(crate) failures: u64,
     /// When a write last failed for lack of space.
-    pub(crate) last_no_space: Option<Instant>,
+    pub(crate) last_no_space_at: Option<Instant>,
     /// Whether a reply of the leader has said that the file is write-through: fsync and close must
     /// wait until S3 has the data (PROTOCOL R109).
     pub(crate) is_write_through: bool,
     /// The value of `committed_changes` when a flush of this write-through file to S3 was last
     /// requested. If nothing has changed since, the close needs no flush. `None` after a truncate.
-    pub(crate) flush_requested_at: Option<u64>,
+    pub(crate) committed_changes_at_last_flush: Option<u64>,
     /// Whether a truncate of this file is running. Writes wait until it has ended.
     pub(crate) is_truncating: bool,
     /// The blocks that were read ahead, or are being read ahead.
-    pub(crate) blocks: Blocks<Fetch>,
+    pub(crate) blocks: ReadaheadBlocks<Fetch>,
     /// The write calls whose data is buffered, and whose reply may not have reached the kernel: the
     /// call, its id, and the file offset. They are journaled, so that a repeated call doesn't write
     /// twice.
@@ -192,8 +192,8 @@ impl OpenInode {
             shared,
             state: Mutex::new(state),
             changed: Notify::new(),
-            granting: tokio::sync::Mutex::default(),
-            committing: tokio::sync::Mutex::default(),
+            grant_lock: tokio::sync::Mutex::default(),
+            commit_lock: tokio::sync::Mutex::default(),
             share: OnceLock::new(),
         }
     }
@@ -208,7 +208,7 @@ impl OpenInode {
     }
 
     /// Drops the readahead data.
-    pub(crate) fn forget_blocks(&self) {
+    pub(crate) fn drop_readahead_blocks(&self) {
         let freed = self.state().blocks.clear();
         self.shared.read_budget.give(freed as usize);
     }
@@ -216,7 +216,7 @@ impl OpenInode {
 
 impl Drop for OpenInode {
     fn drop(&mut self) {
-        self.forget_blocks();
+        self.drop_readahead_blocks();
     }
 }
 
@@ -231,15 +231,15 @@ impl InodeState {
             lineage,
             content: None,
             lock_epoch: None,
-            attr_at: Instant::now(),
-            attr_is_old: false,
+            attr_fetched_at: Instant::now(),
+            is_attr_outdated: false,
             refresh: Refresh::default(),
             phases: BTreeMap::new(),
             opens: 0,
             grant: None,
             stale: false,
-            made_in: None,
-            inline_batch: None,
+            created_in_delegated_dir: None,
+            inline_data_batch_number: None,
             buffer: WriteBuffer::new(segment_bytes, journal.clone()),
             ends: BTreeMap::new(),
             mtime: None,
@@ -248,18 +248,18 @@ impl InodeState {
             uncommitted_since: None,
             changes: 0,
             last_write: 0,
-            last_ack: 0,
+            last_ack_change_number: 0,
             last_set: 0,
             committed_changes: 0,
-            end_claim: None,
+            append_claim: None,
             is_new: false,
             failure: None,
-            last_no_space: None,
+            last_no_space_at: None,
             is_write_through: false,
-            flush_requested_at: None,
+            committed_changes_at_last_flush: None,
             failures: 0,
             is_truncating: false,
-            blocks: Blocks::default(),
+            blocks: ReadaheadBlocks::default(),
             writers: Vec::new(),
             journal,
             saved: None,
@@ -303,10 +303,10 @@ impl InodeState {
 
     /// Records that the current system call has written its data at `offset`, so that the data
     /// isn't written twice if the kernel repeats the call after a crash.
-    pub(crate) fn note_writer(&mut self, offset: u64) {
+    pub(crate) fn record_writing_call(&mut self, offset: u64) {
         if let Some(call) = self.journal.as_ref().and_then(|_| SystemCall::current()) {
             self.writers.retain(|(call, ..)| call.strong_count() > 0);
-            if self.writers.len() >= WRITERS_MAX {
+            if self.writers.len() >= RECORDED_WRITE_CALLS_MAX {
                 self.writers.remove(0);
             }
             self.writers.push((Arc::downgrade(&call), call.id(), offset));
@@ -318,39 +318,39 @@ impl InodeState {
     pub(crate) fn update_attr(&mut self, attr: &Attr) {
         let rank = |a: &Attr| (a.ctime, a.generation);
         if attr.lineage == self.lineage && rank(attr) >= rank(&self.attr) {
-            self.refresh.see(&self.attr, attr);
+            self.refresh.record_new_attr(&self.attr, attr);
             self.attr = attr.clone();
-            self.attr_at = Instant::now();
-            self.attr_is_old = false;
+            self.attr_fetched_at = Instant::now();
+            self.is_attr_outdated = false;
         }
     }
 
     /// The end offset (exclusive) of this client's uncommitted writes.
-    fn local_end(&self) -> u64 {
+    fn local_end_offset(&self) -> u64 {
         self.ends.values().copied().fold(self.buffer.end(), u64::max)
     }
 
     /// The size, including this client's writes.
     pub(crate) fn size(&self) -> u64 {
-        self.attr.size.max(self.local_end())
+        self.attr.size.max(self.local_end_offset())
     }
 
     /// The attributes as last reported by the metadata plane, or as set by a queued change. They
     /// lack this client's uncommitted changes.
-    pub(crate) fn known(&self) -> &Attr {
+    pub(crate) fn last_known_attr(&self) -> &Attr {
         &self.attr
     }
 
     /// Stores the attributes that result from a queued change. The queued change includes all
     /// uncommitted changes of the inode, so these are cleared.
     pub(crate) fn queued(&mut self, attr: &Attr) {
-        (self.attr, self.attr_at, self.is_new) = (attr.clone(), Instant::now(), false);
+        (self.attr, self.attr_fetched_at, self.is_new) = (attr.clone(), Instant::now(), false);
         (self.mtime, self.ctime, self.set, self.uncommitted_since) = Default::default();
         self.committed_changes = self.changes;
     }
 
     /// The attributes with this client's uncommitted changes.
-    pub(crate) fn effective(&self) -> Attr {
+    pub(crate) fn effective_attr(&self) -> Attr {
         let mut a = self.attr.clone();
         self.apply_uncommitted(&mut a);
         a
@@ -358,7 +358,7 @@ impl InodeState {
 
     /// Applies the uncommitted changes to attributes from the metadata plane.
     pub(crate) fn apply_uncommitted(&self, a: &mut Attr) {
-        a.size = a.size.max(self.local_end());
+        a.size = a.size.max(self.local_end_offset());
         a.mtime = self.mtime.unwrap_or(a.mtime);
         if let Some(t) = self.ctime {
             // The ctime never goes backwards. The metadata plane applies the same rule at the
@@ -383,7 +383,7 @@ impl InodeState {
     }
 
     /// Whether there is something to commit.
-    pub(crate) fn uncommitted(&self) -> bool {
+    pub(crate) fn has_uncommitted_changes(&self) -> bool {
         !self.ends.is_empty() || self.mtime.is_some() || self.set != SetAttr::default()
     }
 
@@ -407,20 +407,20 @@ impl InodeState {
                 set,
             }
         };
-        (self.uncommitted() && !self.stale).then(|| (pending(), self.changes))
+        (self.has_uncommitted_changes() && !self.stale).then(|| (pending(), self.changes))
     }
 
     /// Whether attribute changes may be deferred to a commit, because this client is writing the
     /// file.
     pub(crate) fn can_defer_attrs(&self) -> bool {
-        !self.stale && (self.is_new || self.uncommitted() || !self.buffer.is_empty())
+        !self.stale && (self.is_new || self.has_uncommitted_changes() || !self.buffer.is_empty())
     }
 
     /// Records a failed background write.
-    pub(crate) fn fail(&mut self, e: ClientError) {
+    pub(crate) fn record_write_failure(&mut self, e: ClientError) {
         self.failures += 1;
         if matches!(e, ClientError::NoSpace(_)) {
-            self.last_no_space = Some(Instant::now());
+            self.last_no_space_at = Some(Instant::now());
         }
         self.failure = Some(e);
     }
@@ -459,8 +459,8 @@ mod tests {
         state.update_attr(&attr_of(100, 8));
         // The reply to an earlier open arrives only now.
         state.update_attr(&attr_of(0, 7));
-        assert_eq!(state.effective().size, 100);
+        assert_eq!(state.effective_attr().size, 100);
         state.update_attr(&attr_of(50, 9));
-        assert_eq!(state.effective().size, 50, "another client has truncated the file since");
+        assert_eq!(state.effective_attr().size, 50, "another client has truncated the file since");
     }
 }

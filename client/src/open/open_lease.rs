@@ -88,7 +88,7 @@ impl OpenInode {
         // hold that lock for long, and other clients are blocked until this file has its handle.
         let is_local = self.state().phases.get(&local).is_some_and(Phase::is_local);
         let _guard =
-            if is_local { None } else { Some(lock_until(&self.granting, deadline).await?) };
+            if is_local { None } else { Some(lock_until(&self.grant_lock, deadline).await?) };
         let needs_handle = || self.state().phases.get(&local).is_some_and(Phase::lacks_handle);
         if !needs_handle() {
             return Ok(());

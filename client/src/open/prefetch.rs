@@ -6,9 +6,9 @@
 
 use crate::connection::cluster::Shared;
 use crate::connection::pool::Address;
-use crate::known::contents::Filling;
+use crate::known::contents::ContentFillGuard;
 use crate::open::grant::GrantState;
-use crate::open::transfer::{SMALL_LANE, check_read, context_of, exchange};
+use crate::open::transfer::{SMALL_READ_LANE, data_request_context, exchange, verify_read_reply};
 use bytes::Bytes;
 use ebb_dataplane_protocol::header::FLAG_MISSED;
 use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreRef, Header, Opcode, Status};
@@ -28,21 +28,26 @@ const PREFETCH_TIMEOUT: Duration = Duration::from_secs(1);
 struct Prefetch {
     grant: GrantState,
     request: Frame,
-    filling: Filling,
+    filling: ContentFillGuard,
 }
 
 /// Starts to prefetch the bytes of each of `files` that is small and not cached yet. `epoch`
 /// identifies the session that has their open leases.
-pub(crate) fn read_ahead(shared: &crate::open::shared::Shared, files: &[LeasedFile], epoch: u64) {
+pub(crate) fn prefetch_small_files(
+    shared: &crate::open::shared::Shared,
+    files: &[LeasedFile],
+    epoch: u64,
+) {
     let (cluster, mut by_core) = (&shared.cluster, BTreeMap::<CoreRef, Vec<Prefetch>>::new());
     let map = cluster.map.get();
     for file in files {
-        if let Some((core, prefetch)) = plan(cluster, &map, file, epoch) {
+        if let Some((core, prefetch)) = plan_prefetch(cluster, &map, file, epoch) {
             by_core.entry(core).or_default().push(prefetch);
         }
     }
     for (core, prefetches) in by_core {
-        let read = read_all(Arc::clone(cluster), Arc::clone(&map), core, epoch, prefetches);
+        let read =
+            prefetch_from_core(Arc::clone(cluster), Arc::clone(&map), core, epoch, prefetches);
         shared.runtime.spawn(tokio::time::timeout(PREFETCH_TIMEOUT, read));
     }
 }
@@ -50,7 +55,7 @@ pub(crate) fn read_ahead(shared: &crate::open::shared::Shared, files: &[LeasedFi
 /// Prepares the request that reads a whole small file, and finds the data node's core that must get
 /// it. `None`: the file needs no prefetch, or its placement group has no primary in the cluster
 /// map.
-fn plan(
+fn plan_prefetch(
     cluster: &Shared,
     map: &ClusterMap,
     file: &LeasedFile,
@@ -66,12 +71,12 @@ fn plan(
         map.pg_of(inode, chunk).filter(|_| map.version >= grant.grant.min_map_version)?;
     let length = file.attr.size as u32;
     let header = Header { pg, inode, chunk, length, ..Header::request(Opcode::Read, 0) };
-    let body = Bytes::copy_from_slice(&context_of(&grant, map, entry).encode());
+    let body = Bytes::copy_from_slice(&data_request_context(&grant, map, entry).encode());
     let request = Frame::new(header, body, Bytes::new());
     Some((entry.primary()?, Prefetch { grant, request, filling }))
 }
 
-async fn read_all(
+async fn prefetch_from_core(
     cluster: Arc<Shared>,
     map: Arc<ClusterMap>,
     core: CoreRef,
@@ -79,13 +84,14 @@ async fn read_all(
     prefetches: Vec<Prefetch>,
 ) -> Option<()> {
     let (session, _) = Some(cluster.session.current()).filter(|(_, now)| *now == epoch)?;
-    let identity = || cluster.identity(map.cluster, session, SMALL_LANE);
+    let identity = || cluster.identity(map.cluster, session, SMALL_READ_LANE);
     let address = map.address(core).map(|(host, port)| Address { host, port })?;
-    let link = cluster.pool.link(&map, core, address, SMALL_LANE, epoch, identity).await.ok()?;
+    let link =
+        cluster.pool.link(&map, core, address, SMALL_READ_LANE, epoch, identity).await.ok()?;
     let read = async |Prefetch { grant, request, mut filling }| {
         let length = u64::from(request.header.length);
         let (status, reply, _) = exchange(&link, &grant, request).await.ok()?;
-        let bytes = check_read(&reply, 0, length).ok().filter(|_| status == Status::Ok)?;
+        let bytes = verify_read_reply(&reply, 0, length).ok().filter(|_| status == Status::Ok)?;
         // The bytes are copied, so that the cache doesn't pin the reply's larger buffer: the reply
         // has whole blocks, and may share its buffer with other replies.
         *filling = Some(Bytes::copy_from_slice(&bytes));

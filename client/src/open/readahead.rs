@@ -6,8 +6,8 @@
 //! configured limit. A seek closes it. Advice from the program overrides the detection.
 //!
 //! [`crate::open::reader`] fetches the window in aligned blocks, and puts them into the inode's
-//! [`Blocks`]. A block leaves when it was read completely, when a write overlaps it, when it is too
-//! old, or when its memory is needed for another read.
+//! [`ReadaheadBlocks`]. A block leaves when it was read completely, when a write overlaps it, when
+//! it is too old, or when its memory is needed for another read.
 
 use bytes::Bytes;
 use ebb_dataplane_protocol::header::{FLAG_RANDOM, FLAG_SEQUENTIAL};
@@ -47,7 +47,7 @@ pub(crate) struct PatternDetector {
     /// Bytes that were read sequentially since the last seek.
     sequential_bytes: u64,
     /// Number of bytes to fetch beyond the current read. 0 while the reads are not sequential.
-    window: u64,
+    readahead_bytes: u64,
 }
 
 impl PatternDetector {
@@ -58,11 +58,11 @@ impl PatternDetector {
 
     /// The flags for the header of a read request, which tell the data node whether the reads are
     /// sequential or random. 0: the node detects the pattern itself.
-    pub(crate) fn hint(&self) -> u16 {
+    pub(crate) fn read_hint_flags(&self) -> u16 {
         match self.pattern {
             Pattern::Random => FLAG_RANDOM,
             Pattern::Sequential | Pattern::CallerReadsAhead { to_end: true } => FLAG_SEQUENTIAL,
-            Pattern::Unknown if self.window > 0 => FLAG_SEQUENTIAL,
+            Pattern::Unknown if self.readahead_bytes > 0 => FLAG_SEQUENTIAL,
             Pattern::Unknown | Pattern::CallerReadsAhead { to_end: false } => 0,
         }
     }
@@ -86,16 +86,17 @@ impl PatternDetector {
             }
         } else {
             self.sequential_bytes = 0;
-            self.window = 0;
+            self.readahead_bytes = 0;
             self.next_offset = offset + len;
         }
         if self.sequential_bytes < SEQUENTIAL_BYTES_MIN {
             return 0;
         }
         if forward {
-            self.window = (self.window * 2).clamp(2 * block, window_max.max(block));
+            self.readahead_bytes =
+                (self.readahead_bytes * 2).clamp(2 * block, window_max.max(block));
         }
-        self.window
+        self.readahead_bytes
     }
 }
 
@@ -107,26 +108,26 @@ pub(crate) struct Block<F> {
     pub(crate) fetch: F,
     /// Bytes of the block that were not returned to a reader yet.
     unread_bytes: u64,
-    created: Instant,
-    /// The value of the use counter in [`Blocks`] when this block was last used. The block with the
-    /// lowest value is evicted first.
-    last_used: u64,
+    created_at: Instant,
+    /// The value of the use counter in [`ReadaheadBlocks`] when this block was last used. The block
+    /// with the lowest value is evicted first.
+    last_use_tick: u64,
 }
 
 /// The readahead blocks of one file, keyed by their start offset.
-pub(crate) struct Blocks<F> {
+pub(crate) struct ReadaheadBlocks<F> {
     entries: BTreeMap<u64, Block<F>>,
     /// Counts uses, to find the least recently used block.
-    clock: u64,
+    use_counter: u64,
 }
 
-impl<F> Default for Blocks<F> {
+impl<F> Default for ReadaheadBlocks<F> {
     fn default() -> Self {
-        Self { entries: BTreeMap::new(), clock: 0 }
+        Self { entries: BTreeMap::new(), use_counter: 0 }
     }
 }
 
-impl<F: Clone> Blocks<F> {
+impl<F: Clone> ReadaheadBlocks<F> {
     /// Returns the readahead block that starts at the offset `start`, if it reaches to the offset
     /// `end` and was created no earlier than `oldest`. `take` is the number of bytes that the
     /// caller will pass to its reader. A block that was read completely is dropped, because the
@@ -138,16 +139,16 @@ impl<F: Clone> Blocks<F> {
         take: u64,
         oldest: Option<Instant>,
     ) -> (Option<F>, u64) {
-        self.clock += 1;
-        let clock = self.clock;
+        self.use_counter += 1;
+        let use_counter = self.use_counter;
         let Some(e) = self.entries.get_mut(&start) else { return (None, 0) };
-        if e.range.end < end || oldest.is_some_and(|oldest| e.created < oldest) {
-            return (None, self.forget(start));
+        if e.range.end < end || oldest.is_some_and(|oldest| e.created_at < oldest) {
+            return (None, self.remove_block(start));
         }
-        e.last_used = clock;
+        e.last_use_tick = use_counter;
         e.unread_bytes = e.unread_bytes.saturating_sub(take);
         let fetch = e.fetch.clone();
-        let freed = if e.unread_bytes == 0 { self.forget(start) } else { 0 };
+        let freed = if e.unread_bytes == 0 { self.remove_block(start) } else { 0 };
         (Some(fetch), freed)
     }
 
@@ -156,14 +157,16 @@ impl<F: Clone> Blocks<F> {
     }
 
     pub(crate) fn insert(&mut self, range: Range<u64>, fetch: F, now: Instant) {
-        self.clock += 1;
+        self.use_counter += 1;
         let unread_bytes = range.end - range.start;
-        let last_used = self.clock;
-        self.entries
-            .insert(range.start, Block { range, fetch, unread_bytes, created: now, last_used });
+        let last_use_tick = self.use_counter;
+        self.entries.insert(
+            range.start,
+            Block { range, fetch, unread_bytes, created_at: now, last_use_tick },
+        );
     }
 
-    fn forget(&mut self, start: u64) -> u64 {
+    fn remove_block(&mut self, start: u64) -> u64 {
         self.entries.remove(&start).map_or(0, |e| e.range.end - e.range.start)
     }
 
@@ -175,7 +178,7 @@ impl<F: Clone> Blocks<F> {
             .filter(|(_, e)| e.range.end > start)
             .map(|(s, _)| *s)
             .collect();
-        hit.into_iter().map(|s| self.forget(s)).sum()
+        hit.into_iter().map(|s| self.remove_block(s)).sum()
     }
 
     /// Drops all blocks. Returns the freed bytes.
@@ -187,22 +190,22 @@ impl<F: Clone> Blocks<F> {
 
     /// Drops the block that was unused for the longest time. Returns the freed bytes, 0 if none.
     pub(crate) fn evict_one(&mut self) -> u64 {
-        let oldest = self.entries.iter().min_by_key(|(_, e)| e.last_used).map(|(s, _)| *s);
-        oldest.map_or(0, |s| self.forget(s))
+        let oldest = self.entries.iter().min_by_key(|(_, e)| e.last_use_tick).map(|(s, _)| *s);
+        oldest.map_or(0, |s| self.remove_block(s))
     }
 
     /// Drops the readahead blocks that were created before `limit`. Returns the number of freed
     /// bytes.
     pub(crate) fn expire(&mut self, limit: Instant) -> u64 {
         let old: Vec<u64> =
-            self.entries.iter().filter(|(_, e)| e.created < limit).map(|(s, _)| *s).collect();
-        old.into_iter().map(|s| self.forget(s)).sum()
+            self.entries.iter().filter(|(_, e)| e.created_at < limit).map(|(s, _)| *s).collect();
+        old.into_iter().map(|s| self.remove_block(s)).sum()
     }
 }
 
 /// Copies this client's buffered writes (`overlay`) over the bytes that were read from a data node
 /// (`base`, which begins at the file offset `start`).
-pub(crate) fn lay_over(base: Bytes, start: u64, overlay: &[(u64, Bytes)]) -> Bytes {
+pub(crate) fn apply_buffered_writes(base: Bytes, start: u64, overlay: &[(u64, Bytes)]) -> Bytes {
     if overlay.is_empty() {
         return base;
     }
@@ -246,19 +249,19 @@ mod tests {
         let mut d = PatternDetector::of(Pattern::Sequential);
         for at in [900 * MIB, 0, 77] {
             assert_eq!(d.observe(at, 4096, MIB, 8 * MIB), 8 * MIB);
-            assert_eq!(d.hint(), FLAG_SEQUENTIAL);
+            assert_eq!(d.read_hint_flags(), FLAG_SEQUENTIAL);
         }
         let mut d = PatternDetector::of(Pattern::Random);
         for at in 0..100 {
             assert_eq!(d.observe(at * MIB, MIB, MIB, 8 * MIB), 0);
-            assert_eq!(d.hint(), FLAG_RANDOM);
+            assert_eq!(d.read_hint_flags(), FLAG_RANDOM);
         }
         let mut d = PatternDetector::default();
-        assert_eq!((d.observe(0, 4096, MIB, 8 * MIB), d.hint()), (0, 0));
+        assert_eq!((d.observe(0, 4096, MIB, 8 * MIB), d.read_hint_flags()), (0, 0));
         d.observe(4096, MIB, MIB, 8 * MIB);
-        assert_eq!(d.hint(), FLAG_SEQUENTIAL, "its reads are sequential");
+        assert_eq!(d.read_hint_flags(), FLAG_SEQUENTIAL, "its reads are sequential");
         d.observe(700 * MIB, 4096, MIB, 8 * MIB);
-        assert_eq!(d.hint(), 0);
+        assert_eq!(d.read_hint_flags(), 0);
     }
 
     #[test]
@@ -277,7 +280,7 @@ mod tests {
     fn written_blocks_are_forgotten_and_bytes_are_counted() {
         for seed in 0..100 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let mut blocks: Blocks<u64> = Blocks::default();
+            let mut blocks: ReadaheadBlocks<u64> = ReadaheadBlocks::default();
             let mut held = 0;
             for _ in 0..200 {
                 let start = rng.random_range(0..32) * MIB;

@@ -6,11 +6,11 @@
 //! node.
 
 use crate::Result;
-use crate::base::config::READ_AGE_MAX;
+use crate::base::config::READAHEAD_AGE_MAX;
 use crate::base::error::ClientError;
 use crate::known::contents::Content;
 use crate::open::inode::{Fetch, InodeState, OpenInode};
-use crate::open::readahead::{PatternDetector, lay_over};
+use crate::open::readahead::{PatternDetector, apply_buffered_writes};
 use crate::open::transfer;
 use async_recursion::async_recursion as boxed;
 use bytes::{Bytes, BytesMut};
@@ -23,7 +23,7 @@ use std::time::Instant;
 use tokio::task::JoinHandle;
 
 /// A part of a read: a slice of a readahead block, or a range to request.
-enum Part {
+enum ReadPart {
     Block {
         fetch: Fetch,
         skip: usize,
@@ -54,7 +54,7 @@ impl OpenInode {
         offset: u64,
         len: u64,
     ) -> Result<Bytes> {
-        self.shared.unread_opens.store(0, Relaxed);
+        self.shared.opens_since_last_read.store(0, Relaxed);
         if let Some(content) = self.content() {
             let size = content.version.size;
             let (start, end) = (offset.min(size), offset.saturating_add(len).min(size));
@@ -83,11 +83,11 @@ impl OpenInode {
             let (block, window) = (config.read_block_bytes, config.read_window_bytes);
             let mut detector = detector.lock().unwrap_or_else(PoisonError::into_inner);
             let ahead = detector.observe(offset, end - offset, block, window);
-            let hint = detector.hint();
+            let hint = detector.read_hint_flags();
             drop(detector);
             let parts = match ahead {
-                0 => by_chunk(offset, end, hint),
-                ahead => self.by_block(&mut state, offset, end, ahead, hint),
+                0 => plan_read_by_chunk(offset, end, hint),
+                ahead => self.plan_read_with_readahead(&mut state, offset, end, ahead, hint),
             };
             (overlay, parts, offset, end)
         };
@@ -104,7 +104,7 @@ impl OpenInode {
                 whole.freeze()
             }
         };
-        Ok(lay_over(base, start, &overlay))
+        Ok(apply_buffered_writes(base, start, &overlay))
     }
 
     /// The cached bytes of a small file, if they are current, and this client has neither changed
@@ -113,7 +113,11 @@ impl OpenInode {
         let content = {
             let state = self.state();
             let is_plain = !state.stale && state.changes == 0 && state.lock_epoch.is_none();
-            state.content.as_ref().filter(|c| is_plain && c.is_of(state.known()))?.clone()
+            state
+                .content
+                .as_ref()
+                .filter(|c| is_plain && c.matches_version(state.last_known_attr()))?
+                .clone()
         };
         self.shared.cluster.leased.is_current(&content).then_some(content)
     }
@@ -131,27 +135,27 @@ impl OpenInode {
         Ok(bytes.insert(Bytes::copy_from_slice(&read)).clone())
     }
 
-    async fn fetch(&self, part: Part) -> Result<Bytes> {
+    async fn fetch(&self, part: ReadPart) -> Result<Bytes> {
         match part {
-            Part::Request { start, end, hint } => transfer::read(self, start, end, hint).await,
-            Part::Block { fetch, skip, len } => Ok(fetch.await?.slice(skip..skip + len)),
+            ReadPart::Request { start, end, hint } => transfer::read(self, start, end, hint).await,
+            ReadPart::Block { fetch, skip, len } => Ok(fetch.await?.slice(skip..skip + len)),
         }
     }
 
     /// Splits the read `offset..end` into parts of readahead blocks. Starts to fetch the missing
     /// blocks, and the blocks of the following `ahead` bytes.
-    fn by_block(
+    fn plan_read_with_readahead(
         self: &Arc<Self>,
         state: &mut InodeState,
         offset: u64,
         end: u64,
         ahead: u64,
         hint: u16,
-    ) -> Vec<Part> {
+    ) -> Vec<ReadPart> {
         let config = &self.shared.cluster.config;
         let block = config.read_block_bytes;
         let size = state.size();
-        let oldest = Instant::now().checked_sub(READ_AGE_MAX);
+        let oldest = Instant::now().checked_sub(READAHEAD_AGE_MAX);
         let mut parts = Vec::new();
         let mut at = offset;
         while at < end {
@@ -159,22 +163,26 @@ impl OpenInode {
             let upto = end.min(first + block);
             let (mut found, freed) = state.blocks.get(first, upto, upto - at, oldest);
             self.shared.read_budget.give(freed as usize);
-            if found.is_none() && self.begin_block(state, first, size, true, hint) {
+            if found.is_none() && self.start_block_fetch(state, first, size, true, hint) {
                 let (begun, freed) = state.blocks.get(first, upto, upto - at, None);
                 self.shared.read_budget.give(freed as usize);
                 found = begun;
             }
             parts.push(match found {
-                Some(fetch) => {
-                    Part::Block { fetch, skip: (at - first) as usize, len: (upto - at) as usize }
-                }
-                None => Part::Request { start: at, end: upto, hint },
+                Some(fetch) => ReadPart::Block {
+                    fetch,
+                    skip: (at - first) as usize,
+                    len: (upto - at) as usize,
+                },
+                None => ReadPart::Request { start: at, end: upto, hint },
             });
             at = upto;
         }
         let mut next = end.div_ceil(block) * block;
         while next < size && next < end + ahead {
-            if !state.blocks.contains(next) && !self.begin_block(state, next, size, false, hint) {
+            if !state.blocks.contains(next)
+                && !self.start_block_fetch(state, next, size, false, hint)
+            {
                 break;
             }
             next += block;
@@ -185,7 +193,7 @@ impl OpenInode {
     /// Starts to fetch the readahead block at the offset `first`. Returns `false` if the readahead
     /// memory is used up, or if the file ends before that offset. If a reader waits for the block
     /// (`demanded`), older blocks are evicted to make space.
-    fn begin_block(
+    fn start_block_fetch(
         self: &Arc<Self>,
         state: &mut InodeState,
         first: u64,
@@ -226,12 +234,12 @@ impl OpenInode {
 }
 
 /// Splits the byte range `offset..end` into one read request for each chunk that it touches.
-fn by_chunk(offset: u64, end: u64, hint: u16) -> Vec<Part> {
+fn plan_read_by_chunk(offset: u64, end: u64, hint: u16) -> Vec<ReadPart> {
     let mut parts = Vec::new();
     let mut start = offset;
     while start < end {
         let upto = end.min(ChunkIndex::of_offset(start).start() + u64::from(CHUNK_BYTES));
-        parts.push(Part::Request { start, end: upto, hint });
+        parts.push(ReadPart::Request { start, end: upto, hint });
         start = upto;
     }
     parts
@@ -246,8 +254,8 @@ mod tests {
         let chunk = u64::from(CHUNK_BYTES);
         for (a, b) in [(0, 1), (0, chunk), (chunk - 1, chunk + 1), (5, 3 * chunk + 7)] {
             let mut at = a;
-            for part in by_chunk(a, b, 0) {
-                let Part::Request { start, end, .. } = part else { panic!("asked") };
+            for part in plan_read_by_chunk(a, b, 0) {
+                let ReadPart::Request { start, end, .. } = part else { panic!("asked") };
                 assert_eq!(start, at);
                 assert_eq!(start / chunk, (end - 1) / chunk);
                 at = end;

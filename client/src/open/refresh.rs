@@ -7,7 +7,7 @@
 
 use crate::Result;
 use crate::open::inode::{InodeState, OpenInode};
-use crate::open::shared::{Shared, TICK};
+use crate::open::shared::{MAINTENANCE_INTERVAL, Shared};
 use ebb_dataplane_protocol::{GrantMode, InodeId};
 use ebb_metaplane_protocol::attr::Attr;
 use ebb_metaplane_protocol::object::Etag;
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 /// Maximum number of open files that are checked for changes by other clients at the same time.
-const REFRESHES_MAX: usize = 16;
+const CONCURRENT_REFRESHES_MAX: usize = 16;
 /// Timeout of one request during a file's refresh, so that one slow file doesn't hold up the
 /// refreshes of other files.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -27,10 +27,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// bytes are dropped. This is how long the drop waits for that read.
 const LAST_BYTE_WAIT: Duration = Duration::from_millis(100);
 /// Pause before an open file's version is requested again, if the last reply came without a lease.
-const UNLEASED_PAUSE: Duration = Duration::from_millis(750);
+const PAUSE_AFTER_NO_LEASE: Duration = Duration::from_millis(750);
 /// The longest time that a restart of the mount's server is assumed to take. After a restart, the
 /// kernel's pages of open files that changed within this time are dropped.
-const TAKEOVER_MAX: Duration = Duration::from_secs(3_600);
+const TAKEOVER_DURATION_MAX: Duration = Duration::from_secs(3_600);
 
 /// A callback that drops the cached bytes of an open file. If the file has grown, the callback also
 /// gets the new attributes and the last byte.
@@ -39,21 +39,21 @@ pub type DropBytes =
 
 /// The state that the refreshes of all open files share. A *refresh* checks whether another client
 /// has changed a file, and drops its cached bytes if so.
-pub(crate) struct Refreshes {
+pub(crate) struct RefreshShared {
     permits: Semaphore,
     /// Callbacks that drop bytes from other caches, such as the kernel's page cache.
-    caches: Mutex<Vec<DropBytes>>,
+    byte_caches: Mutex<Vec<DropBytes>>,
 }
 
-impl Default for Refreshes {
+impl Default for RefreshShared {
     fn default() -> Self {
-        Self { permits: Semaphore::new(REFRESHES_MAX), caches: Mutex::default() }
+        Self { permits: Semaphore::new(CONCURRENT_REFRESHES_MAX), byte_caches: Mutex::default() }
     }
 }
 
-impl Refreshes {
-    fn caches(&self) -> MutexGuard<'_, Vec<DropBytes>> {
-        self.caches.lock().unwrap_or_else(PoisonError::into_inner)
+impl RefreshShared {
+    fn byte_caches(&self) -> MutexGuard<'_, Vec<DropBytes>> {
+        self.byte_caches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -63,22 +63,22 @@ impl Refreshes {
 pub(crate) struct Refresh {
     /// The etag that the file will have after this client's own change in flight. Any other new
     /// etag means that another client has changed the file.
-    own_etag: Option<Etag>,
+    expected_own_etag: Option<Etag>,
     has_old_bytes: bool,
     /// Whether another client has made the file longer since its cached bytes were last dropped.
     has_grown: bool,
     is_running: bool,
     /// Whether the file's S3 object was replaced or deleted. Then the file needs no more refreshes.
-    is_over: bool,
+    is_object_gone: bool,
     paused_until: Option<Instant>,
 }
 
 impl Refresh {
     /// Compares the `new` attributes with the `known` ones. If the etag has changed, and not by
     /// this client's own change, marks the cached bytes as outdated.
-    pub(crate) fn see(&mut self, known: &Attr, new: &Attr) {
+    pub(crate) fn record_new_attr(&mut self, known: &Attr, new: &Attr) {
         if new.etag != known.etag {
-            let is_foreign = self.own_etag.take() != Some(new.etag);
+            let is_foreign = self.expected_own_etag.take() != Some(new.etag);
             self.has_old_bytes |= is_foreign;
             self.has_grown |= is_foreign && new.size > known.size;
         }
@@ -89,13 +89,13 @@ impl Refresh {
 /// resulting etag isn't taken for another client's change. Keep it until the reply's attributes are
 /// stored.
 #[must_use]
-pub(crate) struct OwnChange<'a>(&'a OpenInode);
+pub(crate) struct ExpectedEtagGuard<'a>(&'a OpenInode);
 
-impl Drop for OwnChange<'_> {
+impl Drop for ExpectedEtagGuard<'_> {
     fn drop(&mut self) {
         // The expected etag is cleared. If this client's change has failed, another client's change
         // could produce the same etag, and must be noticed.
-        self.0.state().refresh.own_etag = None;
+        self.0.state().refresh.expected_own_etag = None;
     }
 }
 
@@ -107,17 +107,17 @@ impl InodeState {
     }
 
     fn has_version_of(&self, attr: &Attr) -> bool {
-        (attr.lineage, attr.etag) == (self.lineage, self.known().etag)
+        (attr.lineage, attr.etag) == (self.lineage, self.last_known_attr().etag)
     }
 
     /// Whether the metadata plane may have another version of the file than the known one.
-    fn may_be_old(&self, leased: Option<&Attr>) -> bool {
+    fn may_be_outdated(&self, leased: Option<&Attr>) -> bool {
         // The file was created in a delegated directory, so no other client can have changed it.
-        let is_queued = self.made_in.is_some() && self.is_only_local();
+        let is_queued = self.created_in_delegated_dir.is_some() && self.is_only_local();
         !leased.is_some_and(|attr| self.has_version_of(attr))
             && !is_queued
-            && !self.refresh.is_over
-            && self.attr_at.elapsed() >= TICK
+            && !self.refresh.is_object_gone
+            && self.attr_fetched_at.elapsed() >= MAINTENANCE_INTERVAL
             && self.refresh.paused_until.is_none_or(|until| until <= Instant::now())
     }
 }
@@ -125,18 +125,18 @@ impl InodeState {
 impl OpenInode {
     /// Records the etag that the file will have after a change by this client. `renewals` computes
     /// how many times that change advances the etag.
-    fn own_change(&self, renewals: impl FnOnce(&Attr) -> usize) -> OwnChange<'_> {
+    fn expect_own_etag(&self, renewals: impl FnOnce(&Attr) -> usize) -> ExpectedEtagGuard<'_> {
         let mut state = self.state();
-        let known = state.known();
+        let known = state.last_known_attr();
         let etag = (0..renewals(known)).fold(known.etag, |etag, _| etag.next(self.id, known.ctime));
-        state.refresh.own_etag = Some(etag);
-        OwnChange(self)
+        state.refresh.expected_own_etag = Some(etag);
+        ExpectedEtagGuard(self)
     }
 
     /// Records the etag that the file will have after `commit`. A commit advances the etag once for
     /// each end offset that makes the file longer, and once more if it has any end offset.
-    pub(crate) fn own_commit(&self, commit: &CommitWrite) -> OwnChange<'_> {
-        self.own_change(|known| {
+    pub(crate) fn expect_etag_of_commit(&self, commit: &CommitWrite) -> ExpectedEtagGuard<'_> {
+        self.expect_own_etag(|known| {
             let (mut size, mut renewals) = (known.size, usize::from(!commit.ends.is_empty()));
             for (_, end) in &commit.ends {
                 renewals += usize::from(*end > size);
@@ -148,8 +148,8 @@ impl OpenInode {
 
     /// Records the etag that the file will have after this client extends it to `end` bytes. A
     /// truncate needs no such call, because it drops all cached bytes anyway.
-    pub(crate) fn own_extension(&self, end: u64) -> OwnChange<'_> {
-        self.own_change(|known| usize::from(end > known.size))
+    pub(crate) fn expect_etag_of_extension(&self, end: u64) -> ExpectedEtagGuard<'_> {
+        self.expect_own_etag(|known| usize::from(end > known.size))
     }
 
     /// Fetches the file's attributes. Returns `None` instead if the file's version is unchanged and
@@ -173,9 +173,9 @@ impl OpenInode {
         let asked = tokio::time::timeout(REQUEST_TIMEOUT, self.attr_if_needed()).await;
         let is_leased = self.shared.cluster.leased.attr(self.id).is_some();
         let mut state = self.state();
-        state.refresh.paused_until = (!is_leased).then(|| Instant::now() + UNLEASED_PAUSE);
+        state.refresh.paused_until = (!is_leased).then(|| Instant::now() + PAUSE_AFTER_NO_LEASE);
         let Ok(Ok(Some(attr))) = asked else { return };
-        state.refresh.is_over = attr.lineage.0 > state.lineage.0;
+        state.refresh.is_object_gone = attr.lineage.0 > state.lineage.0;
         if state.is_replaced_by(&attr) {
             (state.stale, state.refresh.has_old_bytes) = (true, true);
         }
@@ -183,10 +183,10 @@ impl OpenInode {
 
     /// If another client has made the file longer, returns the file's attributes and its new last
     /// byte. `None` otherwise, or if that byte can't be read.
-    async fn new_end(self: &Arc<Self>) -> Option<(Attr, u8)> {
+    async fn attr_and_last_byte_if_grown(self: &Arc<Self>) -> Option<(Attr, u8)> {
         let attr = {
             let mut state = self.state();
-            std::mem::take(&mut state.refresh.has_grown).then(|| state.effective())?
+            std::mem::take(&mut state.refresh.has_grown).then(|| state.effective_attr())?
         };
         let detector = Mutex::default();
         let read = self.read(&detector, attr.size.checked_sub(1)?, 1);
@@ -204,13 +204,13 @@ impl OpenInode {
             }
             // A read grant from before a truncate is dropped, too. A truncate doesn't wait for
             // readers, so a data node may still accept that grant, and return the old bytes (R14).
-            let generation = state.known().generation;
+            let generation = state.last_known_attr().generation;
             state.grant.take_if(|old| {
                 old.grant.mode == GrantMode::Read && old.grant.generation < generation
             });
         }
-        self.forget_blocks();
-        let mut end = std::pin::pin!(self.new_end());
+        self.drop_readahead_blocks();
+        let mut end = std::pin::pin!(self.attr_and_last_byte_if_grown());
         let end = match tokio::time::timeout(LAST_BYTE_WAIT, &mut end).await {
             Ok(end) => end,
             // If the last byte takes too long, the old bytes are dropped without it, so that a slow
@@ -223,7 +223,7 @@ impl OpenInode {
 
     async fn drop_from_other_caches(&self, end: Option<(Attr, u8)>) {
         let drop_bytes = |drop_bytes: &DropBytes| drop_bytes(self.id, end.clone());
-        let drops = Vec::from_iter(self.shared.refreshes.caches().iter().map(drop_bytes));
+        let drops = Vec::from_iter(self.shared.refreshes.byte_caches().iter().map(drop_bytes));
         join_all(drops).await;
     }
 
@@ -232,7 +232,7 @@ impl OpenInode {
     fn refresh_if_due(self: Arc<Self>) {
         let leased = self.shared.cluster.leased.attr(self.id);
         let state = self.state();
-        let must_ask = state.may_be_old(leased.as_ref());
+        let must_ask = state.may_be_outdated(leased.as_ref());
         if state.refresh.is_running || !must_ask && !state.refresh.has_old_bytes {
             return;
         }
@@ -265,12 +265,13 @@ impl Shared {
     /// cache may hold outdated bytes from the mount's previous server process, so the bytes of
     /// recently changed open files are marked for dropping.
     pub(crate) fn add_byte_cache(&self, drop_bytes: DropBytes) {
-        self.refreshes.caches().push(drop_bytes);
-        let since = crate::base::now().0.saturating_sub(TAKEOVER_MAX.as_nanos() as i64);
+        self.refreshes.byte_caches().push(drop_bytes);
+        let since = crate::base::now().0.saturating_sub(TAKEOVER_DURATION_MAX.as_nanos() as i64);
         let open = Vec::from_iter(self.inodes().values().cloned());
         for inode in open {
             let mut state = inode.state();
-            state.refresh.has_old_bytes |= state.known().dirty || state.known().ctime.0 > since;
+            state.refresh.has_old_bytes |=
+                state.last_known_attr().dirty || state.last_known_attr().ctime.0 > since;
         }
     }
 }

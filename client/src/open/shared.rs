@@ -2,15 +2,15 @@
 //! limits, and the periodic maintenance task.
 
 use crate::Result;
-use crate::base::budget::Budget;
-use crate::base::config::READ_AGE_MAX;
+use crate::base::budget::MemoryBudget;
+use crate::base::config::READAHEAD_AGE_MAX;
 use crate::base::error::ClientError;
 use crate::connection::cluster::{self};
-use crate::known::leased::{OpenFiles, Why};
+use crate::known::leased::{InvalidationCause, OpenFiles};
 use crate::open::file::{FileHandle, OpenFile};
 use crate::open::inode::{OpenInode, SessionHandle};
 use crate::open::owners::Locks;
-use crate::open::refresh::Refreshes;
+use crate::open::refresh::RefreshShared;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_metaplane_protocol::attr::Attr;
@@ -26,9 +26,9 @@ use tokio::sync::Semaphore;
 
 /// Maximum number of byte ranges that are prefetched into the data nodes' caches at the same time.
 /// Further `WillNeed` advice is ignored.
-const RANGES_MAX: usize = 64;
+const CONCURRENT_PREFETCH_RANGES_MAX: usize = 64;
 /// Interval of the background work, such as the check of buffers for old data.
-pub(crate) const TICK: Duration = Duration::from_millis(250);
+pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
 
 fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
     m.lock().unwrap_or_else(PoisonError::into_inner)
@@ -38,11 +38,11 @@ fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(crate) struct Shared {
     pub(crate) cluster: Arc<cluster::Shared>,
     pub(crate) runtime: Handle,
-    pub(crate) write_budget: Budget,
-    pub(crate) read_budget: Budget,
+    pub(crate) write_budget: MemoryBudget,
+    pub(crate) read_budget: MemoryBudget,
     /// Limits the number of byte ranges that are prefetched at the same time because of
     /// [`crate::Advice::WillNeed`].
-    pub(crate) advices: Arc<Semaphore>,
+    pub(crate) prefetch_permits: Arc<Semaphore>,
     /// Limits the number of write requests in flight to data nodes.
     pub(crate) window: Semaphore,
     inodes: Mutex<HashMap<InodeId, Arc<OpenInode>>>,
@@ -57,18 +57,18 @@ pub(crate) struct Shared {
     pending_releases: Mutex<Vec<SessionHandle>>,
     /// Number of opens for reading since the last read. If it is high, the kernel serves the reads
     /// from its page cache, and prefetching is useless.
-    pub(crate) unread_opens: AtomicU32,
+    pub(crate) opens_since_last_read: AtomicU32,
     pub(crate) locks: Locks,
-    pub(crate) refreshes: Refreshes,
+    pub(crate) refreshes: RefreshShared,
     /// One mutex for each file, so that only one task at a time acquires or returns the right to
     /// append to that file.
-    end_claim_locks: Mutex<HashMap<InodeId, Arc<tokio::sync::Mutex<()>>>>,
+    append_claim_locks: Mutex<HashMap<InodeId, Arc<tokio::sync::Mutex<()>>>>,
     /// When this client last removed or replaced a name. Link counts that were fetched before that
     /// time may be too high.
-    last_name_removal: Mutex<Option<Instant>>,
+    last_name_removed_at: Mutex<Option<Instant>>,
 }
 
-pub(crate) fn no_attr() -> ClientError {
+pub(crate) fn missing_attr_error() -> ClientError {
     ClientError::Metadata("no attributes in the reply".into())
 }
 
@@ -80,29 +80,29 @@ impl Shared {
         let first_number = crate::journal::sequence::first_number() << 1;
         let shared = Arc::new(Self {
             runtime: Handle::current(),
-            write_budget: Budget::new(config.write_buffer_bytes),
-            read_budget: Budget::new(config.read_cache_bytes),
-            advices: Arc::new(Semaphore::new(RANGES_MAX)),
+            write_budget: MemoryBudget::new(config.write_buffer_bytes),
+            read_budget: MemoryBudget::new(config.read_cache_bytes),
+            prefetch_permits: Arc::new(Semaphore::new(CONCURRENT_PREFETCH_RANGES_MAX)),
             window: Semaphore::new(config.write_window.max(1)),
             inodes: Mutex::default(),
             files: Mutex::default(),
             next_number: AtomicU64::new(first_number),
             first_number,
             pending_releases: Mutex::default(),
-            unread_opens: AtomicU32::new(0),
+            opens_since_last_read: AtomicU32::new(0),
             locks: Locks::default(),
-            refreshes: Refreshes::default(),
-            end_claim_locks: Mutex::default(),
-            last_name_removal: Mutex::default(),
+            refreshes: RefreshShared::default(),
+            append_claim_locks: Mutex::default(),
+            last_name_removed_at: Mutex::default(),
             cluster: Arc::clone(cluster),
         });
         tokio::spawn(run_maintenance(Arc::downgrade(&shared)));
         let files = Arc::downgrade(&shared);
-        cluster.leased.on_forget(Box::new(move |inodes, why| {
+        cluster.leased.on_invalidation(Box::new(move |inodes, why| {
             let shared = files.upgrade()?;
-            if why == Why::Others {
+            if why == InvalidationCause::Others {
                 for open in inodes.iter().filter_map(|inode| shared.inode(*inode)) {
-                    open.state().attr_is_old = true;
+                    open.state().is_attr_outdated = true;
                 }
             }
             None
@@ -113,12 +113,12 @@ impl Shared {
 
     /// Allocates a number for an open file or an open inode, which no earlier server process has
     /// used. The number is even, because a handle's lowest bit marks a writer.
-    pub(crate) fn new_number(&self) -> u64 {
+    pub(crate) fn next_open_number(&self) -> u64 {
         self.next_number.fetch_add(2, Ordering::Relaxed)
     }
 
     pub(crate) fn new_file(&self, write: bool) -> FileHandle {
-        FileHandle(self.new_number() | u64::from(write))
+        FileHandle(self.next_open_number() | u64::from(write))
     }
 
     pub(crate) fn inodes(&self) -> MutexGuard<'_, HashMap<InodeId, Arc<OpenInode>>> {
@@ -135,11 +135,11 @@ impl Shared {
 
     /// The mutex that a task holds while it acquires or returns the right to append to the file
     /// `id`.
-    pub(crate) fn end_claim_lock(&self, id: InodeId) -> Arc<tokio::sync::Mutex<()>> {
-        let mut end_claim_locks = lock(&self.end_claim_locks);
+    pub(crate) fn append_claim_lock(&self, id: InodeId) -> Arc<tokio::sync::Mutex<()>> {
+        let mut append_claim_locks = lock(&self.append_claim_locks);
         // Removes locks that no task uses.
-        end_claim_locks.retain(|other, mutex| *other == id || Arc::strong_count(mutex) > 1);
-        Arc::clone(end_claim_locks.entry(id).or_default())
+        append_claim_locks.retain(|other, mutex| *other == id || Arc::strong_count(mutex) > 1);
+        Arc::clone(append_claim_locks.entry(id).or_default())
     }
 
     /// If the file is open, stores `attr` in its open inode, and returns the attributes with this
@@ -153,38 +153,38 @@ impl Shared {
                     return attr;
                 }
                 state.update_attr(&attr);
-                state.effective()
+                state.effective_attr()
             }
         }
     }
 
-    pub(crate) async fn attr_query(&self, query: Query) -> Result<Attr> {
+    pub(crate) async fn query_attr(&self, query: Query) -> Result<Attr> {
         match self.cluster.query(query).await? {
             QueryReply::Attr(attr) => Ok(self.merge_attr(attr)),
-            _ => Err(no_attr()),
+            _ => Err(missing_attr_error()),
         }
     }
 
     pub(crate) async fn getattr(&self, inode: InodeId) -> Result<Attr> {
-        self.attr_query(Query::GetAttr(inode)).await
+        self.query_attr(Query::GetAttr(inode)).await
     }
 
     /// Whether this client has removed no name since `seen`.
     pub(crate) fn no_name_removed_since(&self, seen: Instant) -> bool {
-        lock(&self.last_name_removal).is_none_or(|went| went < seen)
+        lock(&self.last_name_removed_at).is_none_or(|went| went < seen)
     }
 
     /// Records that a name was removed or replaced, or may have been.
     pub(crate) fn note_name_removed(&self) {
-        *lock(&self.last_name_removal) = Some(Instant::now());
+        *lock(&self.last_name_removed_at) = Some(Instant::now());
     }
 
     /// Sends an operation whose reply has the attributes of an inode.
-    pub(crate) async fn attr_op(&self, op: Op) -> Result<Attr> {
+    pub(crate) async fn mutate_for_attr(&self, op: Op) -> Result<Attr> {
         match self.cluster.mutate(op, None).await?.0 {
             OpReply::Attr(attr) => Ok(self.merge_attr(attr)),
             OpReply::WriteThrough(attr) => self.cluster.store(attr.inode).await.map(|()| attr),
-            _ => Err(no_attr()),
+            _ => Err(missing_attr_error()),
         }
     }
 
@@ -198,10 +198,10 @@ impl Shared {
         for inode in open {
             let ready = {
                 let mut state = inode.state();
-                state.buffer.make_due();
-                state.buffer.take_ready()
+                state.buffer.mark_all_due();
+                state.buffer.take_sendable_segments()
             };
-            inode.send_all(ready);
+            inode.send_segments(ready);
         }
     }
 
@@ -243,7 +243,7 @@ impl Shared {
 /// The file system's periodic task. It sends and commits writes that were buffered for too long,
 /// drops old readahead data, and checks open files for changes by other clients.
 async fn run_maintenance(shared: Weak<Shared>) {
-    let mut ticks = tokio::time::interval(TICK);
+    let mut ticks = tokio::time::interval(MAINTENANCE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
@@ -258,26 +258,27 @@ async fn run_maintenance(shared: Weak<Shared>) {
                 None => (false, Vec::new()),
                 Some(limit) => {
                     let mut state = inode.state();
-                    let due = state.buffer.make_due_if_older(limit);
-                    let ready = if due { state.buffer.take_ready() } else { Vec::new() };
+                    let due = state.buffer.mark_all_due_if_older(limit);
+                    let ready =
+                        if due { state.buffer.take_sendable_segments() } else { Vec::new() };
                     (state.uncommitted_since.is_some_and(|since| since <= limit), ready)
                 }
             };
-            inode.send_all(ready);
-            shared.return_end_if_due(&inode, TICK);
-            if let Some(limit) = Instant::now().checked_sub(READ_AGE_MAX) {
+            inode.send_segments(ready);
+            shared.return_append_claim_if_due(&inode, MAINTENANCE_INTERVAL);
+            if let Some(limit) = Instant::now().checked_sub(READAHEAD_AGE_MAX) {
                 inode.state().content.take_if(|content| content.since < limit);
                 let freed = inode.state().blocks.expire(limit);
                 shared.read_budget.give(freed as usize);
             }
             // If a commit is running, none is started: that commit includes the old changes. If it
             // fails, the next tick tries again.
-            if commit_due && inode.committing.try_lock().is_ok() {
+            if commit_due && inode.commit_lock.try_lock().is_ok() {
                 let inode = Arc::clone(&inode);
                 tokio::spawn(async move {
                     // Waits briefly for buffered writes, so that the commit includes them. Readers
                     // on other clients learn only of committed writes.
-                    let _ = tokio::time::timeout(TICK, inode.drain()).await;
+                    let _ = tokio::time::timeout(MAINTENANCE_INTERVAL, inode.drain()).await;
                     if let Err(e) = inode.commit().await {
                         tracing::warn!(inode = inode.id.0, error = %e, "commit failed");
                     }

@@ -37,14 +37,14 @@ pub(crate) enum Action {
 }
 
 /// Pause before a retry, if the data node's reply doesn't ask for a particular pause.
-const PAUSE_DEFAULT: Duration = Duration::from_millis(20);
+const RETRY_PAUSE_DEFAULT: Duration = Duration::from_millis(20);
 /// Maximum pause before a retry, even if the data node asks for a longer pause.
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 fn pause(retry_after_ms: u32) -> Duration {
     match retry_after_ms {
-        0 => PAUSE_DEFAULT,
-        ms => Duration::from_millis(ms.into()).min(PAUSE_MAX),
+        0 => RETRY_PAUSE_DEFAULT,
+        ms => Duration::from_millis(ms.into()).min(RETRY_PAUSE_MAX),
     }
 }
 
@@ -98,7 +98,7 @@ mod tests {
             else {
                 panic!("{status:?} waits");
             };
-            assert!(d <= PAUSE_MAX && !d.is_zero());
+            assert!(d <= RETRY_PAUSE_MAX && !d.is_zero());
         }
     }
 }

@@ -8,7 +8,7 @@
 //! continue under a new grant (I5, I7).
 
 use crate::Result;
-use crate::base::config::{LANES, REQUEST_TIMEOUT, SPACE_TIMEOUT};
+use crate::base::config::{BULK_CONNECTIONS_PER_CORE, NO_SPACE_TIMEOUT, REQUEST_TIMEOUT};
 use crate::base::error::ClientError;
 use crate::connection::cluster::Shared;
 use crate::connection::pool::{Address, Link};
@@ -36,17 +36,17 @@ use tracing::Instrument;
 const SMALL_READ_BYTES: u64 = 64 << 10;
 /// The index, among the connections to one core of a data node, of the connection that is reserved
 /// for small reads.
-pub(crate) const SMALL_LANE: u32 = LANES;
+pub(crate) const SMALL_READ_LANE: u32 = BULK_CONNECTIONS_PER_CORE;
 /// Maximum number of attempts of a request that gets `BackingChanged`, `Forbidden`, `Internal` or
 /// `Corrupt`. Then the request fails with EIO.
 const RETRIES_MAX: u32 = 6;
 /// The first pause before a retry after a lost connection. Each further pause is twice as long, up
 /// to the maximum below.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(10);
+const RETRY_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Maximum pause between retries while the cluster starts data nodes from zero. It can be short,
 /// because all waiting requests of a client share one request for the cluster map.
-const PAUSE_WAKE_MAX: Duration = Duration::from_millis(50);
+const NODE_START_PAUSE_MAX: Duration = Duration::from_millis(50);
 /// After this time without a reply, the client checks the cluster map. A data node that hangs keeps
 /// its connections open, and another node may have taken over its placement groups.
 const MAP_CHECK_AFTER: Duration = Duration::from_secs(1);
@@ -61,7 +61,7 @@ pub(crate) async fn read(inode: &OpenInode, start: u64, end: u64, hint: u16) -> 
     loop {
         tracing::debug!(target: RequestId::LOG, request = %t.id(), inode = inode.id.0, start, end, "reading");
         let (frame, _) = t.run().await?;
-        match check_read(&frame, start, end) {
+        match verify_read_reply(&frame, start, end) {
             Ok(bytes) => return Ok(bytes),
             Err(why) => {
                 tracing::warn!(inode = inode.id.0, start, end, why, "damaged read reply");
@@ -88,8 +88,8 @@ pub(crate) async fn write(
 ) -> Result<Generation> {
     let end = start + data.len() as u64;
     let crcs = encode_checksums(&piece_checksums(start % u64::from(CHUNK_BYTES), &data));
-    let mut t = Transfer::new(inode, start, end, Some(Outgoing { data, crcs, sequence }));
-    if inode.state().known().in_job {
+    let mut t = Transfer::new(inode, start, end, Some(WritePayload { data, crcs, sequence }));
+    if inode.state().last_known_attr().in_job {
         t.flags = FLAG_JOB;
     }
     loop {
@@ -104,14 +104,14 @@ pub(crate) async fn write(
             return Ok(reply.generation);
         }
         t.in_doubt_grant = Some(grant);
-        t.unanswered();
+        t.record_unanswered_attempt();
         t.retry_limited("the reply to a write has no generation".to_owned()).await?;
     }
 }
 
 /// Verifies the checksums of a read's reply, which has whole blocks, and returns the bytes of the
 /// file range `start..end`.
-pub(crate) fn check_read(
+pub(crate) fn verify_read_reply(
     frame: &Frame,
     start: u64,
     end: u64,
@@ -136,7 +136,11 @@ pub(crate) fn check_read(
     Ok(frame.payload.slice((start - first) as usize..(end - first) as usize))
 }
 
-pub(crate) fn context_of(grant: &GrantState, map: &ClusterMap, entry: &PgEntry) -> DataContext {
+pub(crate) fn data_request_context(
+    grant: &GrantState,
+    map: &ClusterMap,
+    entry: &PgEntry,
+) -> DataContext {
     DataContext {
         generation: grant.grant.generation,
         layout_version: grant.grant.layout.version,
@@ -157,18 +161,18 @@ pub(crate) async fn exchange(
 ) -> std::result::Result<(Status, Frame, u32), RpcError> {
     let inode = request.header.inode;
     let tag = grant.grant.tag();
-    if link.was_presented(inode, tag) {
+    if link.was_grant_sent(inode, tag) {
         let [frame] = link.connection.call_all([request]).await?;
         let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
         return Ok((status, frame, retry));
     }
     // The grant is marked as sent before the reply arrives, so that other requests on this
     // connection needn't send it again.
-    link.mark_presented(inode, Some(tag));
+    link.mark_grant_sent(inode, Some(tag));
     let [presented, frame] = link.present_and_call(&grant.signed, request).await?;
     let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
     if presented.header.status != Status::Ok {
-        link.mark_presented(inode, None);
+        link.mark_grant_sent(inode, None);
         if status == Status::NeedGrant {
             return Ok((presented.header.status, frame, presented.header.retry_after_ms));
         }
@@ -177,7 +181,7 @@ pub(crate) async fn exchange(
 }
 
 /// The data of a write request, with its checksums and its sequence number.
-struct Outgoing {
+struct WritePayload {
     data: Bytes,
     crcs: Vec<u8>,
     sequence: Sequence,
@@ -189,25 +193,25 @@ struct Transfer<'a> {
     shared: &'a Shared,
     start: u64,
     end: u64,
-    outgoing: Option<Outgoing>,
+    write_payload: Option<WritePayload>,
     /// Flags of the request's header.
     flags: u16,
     deadline: Instant,
     /// The state of the wait for free space on the data nodes. `None` until the first `NoSpace`
     /// reply.
-    space: Option<SpaceWait>,
+    space_wait: Option<SpaceWait>,
     /// The grant that a data node has last refused. The next attempt needs another grant.
-    refused: Option<Arc<GrantState>>,
+    refused_grant: Option<Arc<GrantState>>,
     /// The grant of an attempt that got no reply. The write must be repeated under the same grant.
     in_doubt_grant: Option<Arc<GrantState>>,
     /// The placement group's epoch at the last attempt.
-    sent_in: PgEpoch,
+    last_attempt_epoch: PgEpoch,
     /// The placement group's epoch at the first attempt that got no reply. If the placement group
     /// has lost its record of applied writes since that epoch, the primary can't know whether this
     /// write was applied (R27).
-    unanswered_in: Option<PgEpoch>,
-    tries: u32,
-    regrants: u32,
+    first_unanswered_epoch: Option<PgEpoch>,
+    failed_attempts: u32,
+    refused_grant_count: u32,
     pause: Duration,
 }
 
@@ -215,38 +219,43 @@ struct Transfer<'a> {
 struct SpaceWait {
     /// When the write fails with ENOSPC, unless flushes make progress.
     until: Instant,
-    polled: Instant,
+    polled_at: Instant,
     /// The cluster's dirty bytes and its count of upload steps at the last poll. A change in either
     /// shows that flushes to S3 make progress.
-    seen: Option<(u64, u64)>,
+    last_flush_progress: Option<(u64, u64)>,
 }
 
 impl<'a> Transfer<'a> {
-    fn new(inode: &'a OpenInode, start: u64, end: u64, outgoing: Option<Outgoing>) -> Self {
+    fn new(
+        inode: &'a OpenInode,
+        start: u64,
+        end: u64,
+        write_payload: Option<WritePayload>,
+    ) -> Self {
         let shared = &inode.shared.cluster;
         Self {
             inode,
             shared,
             start,
             end,
-            outgoing,
+            write_payload,
             flags: 0,
             deadline: Instant::now() + shared.config.timeout,
-            space: None,
-            refused: None,
+            space_wait: None,
+            refused_grant: None,
             in_doubt_grant: None,
-            sent_in: PgEpoch(0),
-            unanswered_in: None,
-            tries: 0,
-            regrants: 0,
-            pause: PAUSE_MIN,
+            last_attempt_epoch: PgEpoch(0),
+            first_unanswered_epoch: None,
+            failed_attempts: 0,
+            refused_grant_count: 0,
+            pause: RETRY_PAUSE_MIN,
         }
     }
 
     /// Records that the last attempt of a write got no reply, and so may have been applied. This
     /// stays true even if later attempts are refused.
-    fn unanswered(&mut self) {
-        self.unanswered_in.get_or_insert(self.sent_in);
+    fn record_unanswered_attempt(&mut self) {
+        self.first_unanswered_epoch.get_or_insert(self.last_attempt_epoch);
     }
 
     /// The request's id for logs and errors. A write that got no reply keeps the id of the session
@@ -254,19 +263,19 @@ impl<'a> Transfer<'a> {
     fn id(&self) -> RequestId {
         let sent_by = self.in_doubt_grant.as_ref().map(|grant| grant.grant.session);
         let session = sent_by.unwrap_or_else(|| self.shared.session.current().0);
-        match &self.outgoing {
+        match &self.write_payload {
             Some(out) => RequestId(session, out.sequence),
             None => RequestId::of_read(session),
         }
     }
 
-    fn lost(&self) -> ClientError {
+    fn write_lost_error(&self) -> ClientError {
         ClientError::WriteLost { inode: self.inode.id.0, request: self.id() }
     }
 
-    fn failed(&self, why: String) -> ClientError {
+    fn transfer_error(&self, why: String) -> ClientError {
         ClientError::Data {
-            what: if self.outgoing.is_some() { "write" } else { "read" },
+            what: if self.write_payload.is_some() { "write" } else { "read" },
             inode: self.inode.id.0,
             start: self.start,
             end: self.end,
@@ -276,7 +285,7 @@ impl<'a> Transfer<'a> {
 
     async fn wait(&self, pause: Duration, why: String) -> Result<()> {
         if Instant::now() + pause >= self.deadline {
-            return Err(self.failed(why));
+            return Err(self.transfer_error(why));
         }
         tokio::time::sleep(pause).await;
         Ok(())
@@ -284,23 +293,23 @@ impl<'a> Transfer<'a> {
 
     /// Pauses before a retry, twice as long as the previous time. Used after a lost connection, or
     /// while a data node is missing. Fails with `why` at the deadline.
-    async fn wait_longer(&mut self, why: String) -> Result<()> {
+    async fn wait_with_backoff(&mut self, why: String) -> Result<()> {
         let pause = self.pause;
-        self.pause = (pause * 2).min(PAUSE_MAX);
+        self.pause = (pause * 2).min(RETRY_PAUSE_MAX);
         self.wait(pause, why).await
     }
 
     /// Counts a failed attempt and waits, or fails after [`RETRIES_MAX`] attempts.
     async fn retry_limited(&mut self, why: String) -> Result<()> {
-        self.tries += 1;
-        if self.tries >= RETRIES_MAX {
-            return Err(self.failed(why));
+        self.failed_attempts += 1;
+        if self.failed_attempts >= RETRIES_MAX {
+            return Err(self.transfer_error(why));
         }
-        self.wait(PAUSE_MIN * (1 << self.tries), why).await
+        self.wait(RETRY_PAUSE_MIN * (1 << self.failed_attempts), why).await
     }
 
     async fn map_newer_than(&self, map: &ClusterMap, wake: bool) -> Result<Arc<ClusterMap>> {
-        let deadline = self.deadline.max(Instant::now() + PAUSE_MAX);
+        let deadline = self.deadline.max(Instant::now() + RETRY_PAUSE_MAX);
         self.shared.map.refresh(&self.shared.meta, map.version, wake, deadline).await
     }
 
@@ -308,8 +317,8 @@ impl<'a> Transfer<'a> {
     /// have their own connection, so that they don't wait behind a large reply, and so that many of
     /// them share a system call on both sides.
     fn lane(&self, chunk: ChunkIndex) -> u32 {
-        let small = self.outgoing.is_none() && self.end - self.start <= SMALL_READ_BYTES;
-        if small { SMALL_LANE } else { chunk.0 % LANES }
+        let small = self.write_payload.is_none() && self.end - self.start <= SMALL_READ_BYTES;
+        if small { SMALL_READ_LANE } else { chunk.0 % BULK_CONNECTIONS_PER_CORE }
     }
 
     /// Sends the request until the reply is `Ok`. Each request allocates and copies this future, so
@@ -319,35 +328,36 @@ impl<'a> Transfer<'a> {
         loop {
             let grant = match &self.in_doubt_grant {
                 Some(grant) if grant.epoch == self.shared.session.current().1 => Arc::clone(grant),
-                Some(_) => return Err(self.lost()),
+                Some(_) => return Err(self.write_lost_error()),
                 None => {
-                    let write_end = self.outgoing.as_ref().map(|_| self.end);
-                    self.inode.grant(write_end, self.refused.as_ref(), self.deadline).await?
+                    let write_end = self.write_payload.as_ref().map(|_| self.end);
+                    self.inode.grant(write_end, self.refused_grant.as_ref(), self.deadline).await?
                 }
             };
             let mut map = self.shared.map.get();
             if map.version < grant.grant.min_map_version {
                 map = self.map_newer_than(&map, false).await?;
                 if map.version < grant.grant.min_map_version {
-                    self.wait_longer("the cluster map is older than the grant".into()).await?;
+                    self.wait_with_backoff("the cluster map is older than the grant".into())
+                        .await?;
                     continue;
                 }
             }
             let chunk = ChunkIndex::of_offset(self.start);
             let Some((pg, entry)) = map.pg_of(self.inode.id, chunk) else {
-                self.wait_longer("the cluster is not formatted yet".into()).await?;
+                self.wait_with_backoff("the cluster is not formatted yet".into()).await?;
                 self.map_newer_than(&map, false).await?;
                 continue;
             };
-            if self.unanswered_in.is_some_and(|sent| entry.windows_since > sent) {
-                return Err(self.lost());
+            if self.first_unanswered_epoch.is_some_and(|sent| entry.windows_since > sent) {
+                return Err(self.write_lost_error());
             }
             let Some(primary) = entry.primary() else {
                 // The placement group has no primary, because the cluster is scaled to zero. This
                 // request for the cluster map makes the cluster start data nodes.
                 self.map_newer_than(&map, true).await?;
-                self.pause = self.pause.min(PAUSE_WAKE_MAX);
-                self.wait_longer(
+                self.pause = self.pause.min(NODE_START_PAUSE_MAX);
+                self.wait_with_backoff(
                     "no data node has this part of the file: the cluster may be starting nodes"
                         .into(),
                 )
@@ -356,7 +366,7 @@ impl<'a> Transfer<'a> {
             };
             let Some((host, port)) = map.address(primary) else {
                 self.map_newer_than(&map, false).await?;
-                self.wait_longer(format!("node {} is not in the map", primary.node)).await?;
+                self.wait_with_backoff(format!("node {} is not in the map", primary.node)).await?;
                 continue;
             };
             let (address, lane) = (Address { host, port }, self.lane(chunk));
@@ -370,34 +380,36 @@ impl<'a> Transfer<'a> {
                     Ok(link) => link,
                     Err(e @ RpcError::WrongKey { .. }) => return Err(e.into()),
                     Err(e) => {
-                        self.wait_longer(e.to_string()).await?;
+                        self.wait_with_backoff(e.to_string()).await?;
                         self.map_newer_than(&map, false).await?;
                         continue;
                     }
                 };
-            self.sent_in = entry.epoch;
+            self.last_attempt_epoch = entry.epoch;
             let sent = std::time::Instant::now();
             let answer = tokio::select! {
                 biased;
                 answer = self.exchange(&link, &grant, &map, pg, entry) => answer,
-                e = self.timeout_or_move(&link, &map, pg, primary) => Err(e),
+                e = self.wait_for_timeout_or_new_primary(&link, &map, pg, primary) => Err(e),
             };
-            self.count(sent, answer.as_ref().ok().map(|(_, frame, _)| &frame.header));
+            self.count_attempt(sent, answer.as_ref().ok().map(|(_, frame, _)| &frame.header));
             match answer {
                 Ok((status, frame, retry)) => {
                     self.in_doubt_grant = None;
                     match action(status, retry) {
                         None => return Ok((frame, grant)),
-                        Some(a) => self.react(a, status, &frame, &link, grant, &map).await?,
+                        Some(a) => {
+                            self.handle_refusal(a, status, &frame, &link, grant, &map).await?
+                        }
                     }
                 }
                 Err(e) => {
-                    if self.outgoing.is_some() && e.may_have_happened() {
+                    if self.write_payload.is_some() && e.may_have_happened() {
                         self.in_doubt_grant = Some(grant);
-                        self.unanswered();
+                        self.record_unanswered_attempt();
                     }
                     link.close();
-                    self.wait_longer(e.to_string()).await?;
+                    self.wait_with_backoff(e.to_string()).await?;
                     self.map_newer_than(&map, false).await?;
                 }
             }
@@ -405,9 +417,9 @@ impl<'a> Transfer<'a> {
     }
 
     /// Adds a finished attempt to the client's stats of reads or writes.
-    fn count(&self, sent: std::time::Instant, reply: Option<&Header>) {
+    fn count_attempt(&self, sent: std::time::Instant, reply: Option<&Header>) {
         let (counters, done) = (&self.shared.counters, reply.filter(|r| r.status == Status::Ok));
-        if self.outgoing.is_some() {
+        if self.write_payload.is_some() {
             return counters.node_writes.add(sent, done.map_or(0, |_| self.end - self.start));
         }
         let bytes = done.map_or(0, |reply| reply.payload_bytes.into());
@@ -420,7 +432,7 @@ impl<'a> Transfer<'a> {
     /// Returns the error with which a pending attempt is given up: when the attempt has timed out,
     /// or when the placement group has got another primary. An attempt with a quick reply costs
     /// only one timer.
-    async fn timeout_or_move(
+    async fn wait_for_timeout_or_new_primary(
         &self,
         link: &Link,
         map: &ClusterMap,
@@ -428,8 +440,9 @@ impl<'a> Transfer<'a> {
         from: CoreRef,
     ) -> RpcError {
         tokio::time::sleep(MAP_CHECK_AFTER).await;
-        let moved = self.moved(map, pg, from);
-        match ebb_rpc::awake::timeout(REQUEST_TIMEOUT - MAP_CHECK_AFTER, moved).await {
+        let wait_for_new_primary = self.wait_for_new_primary(map, pg, from);
+        match ebb_rpc::awake::timeout(REQUEST_TIMEOUT - MAP_CHECK_AFTER, wait_for_new_primary).await
+        {
             Ok(()) => link.abandoned_error(),
             Err(_) => link.connection.timed_out(REQUEST_TIMEOUT),
         }
@@ -438,7 +451,7 @@ impl<'a> Transfer<'a> {
     /// Polls the cluster map until the primary of the placement group `pg` is no longer the core
     /// `from`.
     #[boxed]
-    async fn moved(&self, map: &ClusterMap, pg: PgId, from: CoreRef) {
+    async fn wait_for_new_primary(&self, map: &ClusterMap, pg: PgId, from: CoreRef) {
         let mut known = map.version;
         loop {
             if let Ok(map) =
@@ -464,7 +477,7 @@ impl<'a> Transfer<'a> {
         entry: &PgEntry,
     ) -> std::result::Result<(Status, Frame, u32), RpcError> {
         let chunk = ChunkIndex::of_offset(self.start);
-        let opcode = if self.outgoing.is_some() { Opcode::Write } else { Opcode::Read };
+        let opcode = if self.write_payload.is_some() { Opcode::Write } else { Opcode::Read };
         let header = Header {
             pg,
             inode: self.inode.id,
@@ -474,8 +487,8 @@ impl<'a> Transfer<'a> {
             flags: self.flags,
             ..Header::request(opcode, 0)
         };
-        let mut context = context_of(grant, map, entry);
-        let (body, payload) = match &self.outgoing {
+        let mut context = data_request_context(grant, map, entry);
+        let (body, payload) = match &self.write_payload {
             None => (Bytes::copy_from_slice(&context.encode()), Bytes::new()),
             Some(out) => {
                 context.sequence = out.sequence;
@@ -492,7 +505,7 @@ impl<'a> Transfer<'a> {
     /// Handles a refused attempt by carrying out `action` (see `status.rs`), so that the next
     /// attempt may succeed.
     #[boxed]
-    async fn react(
+    async fn handle_refusal(
         &mut self,
         action: Action,
         status: Status,
@@ -507,22 +520,22 @@ impl<'a> Transfer<'a> {
         tracing::debug!(target: RequestId::LOG, request = %self.id(), start = self.start, ?status, ?action, "refused");
         match action {
             Action::Present => {
-                link.mark_presented(self.inode.id, None);
+                link.mark_grant_sent(self.inode.id, None);
                 // If the data node asks for the grant a second time, it already holds a different
                 // grant for the file, which only a newer grant replaces. So a new grant is fetched.
-                if self.regrants > 0 {
-                    self.refused = Some(grant);
+                if self.refused_grant_count > 0 {
+                    self.refused_grant = Some(grant);
                 }
-                self.regrant_slowly(why).await?;
+                self.pause_before_regrant(why).await?;
             }
             Action::Regrant => {
-                self.refused = Some(grant);
-                self.regrant_slowly(why).await?;
+                self.refused_grant = Some(grant);
+                self.pause_before_regrant(why).await?;
             }
             Action::MapAndRegrant => {
                 self.map_newer_than(map, false).await?;
-                self.refused = Some(grant);
-                self.regrant_slowly(why).await?;
+                self.refused_grant = Some(grant);
+                self.pause_before_regrant(why).await?;
             }
             Action::Wait(pause) => self.wait(pause, why).await?,
             Action::WaitThenMap(pause) => {
@@ -535,19 +548,19 @@ impl<'a> Transfer<'a> {
                 // the object, the request for the next grant fails with `Stale`. If this cluster
                 // changed it, by a flush or a rename, the next grant has the new layout.
                 let _ = self.shared.query(Query::Compare(self.inode.id)).await;
-                self.refused = Some(grant);
+                self.refused_grant = Some(grant);
                 self.retry_limited(why).await?;
             }
             Action::SendAgain => self.retry_limited(why).await?,
             Action::RetryLimited => {
-                self.refused = Some(grant);
+                self.refused_grant = Some(grant);
                 self.retry_limited(why).await?;
             }
             Action::Reconnect => {
                 link.close();
-                self.wait_longer(why).await?;
+                self.wait_with_backoff(why).await?;
             }
-            Action::Fail => return Err(self.failed(why)),
+            Action::Fail => return Err(self.transfer_error(why)),
             Action::Refused(why) => {
                 return Err(ClientError::from(FsError::S3Refused(why.into())).of_request(self.id()));
             }
@@ -558,41 +571,47 @@ impl<'a> Transfer<'a> {
     /// Counts a refused grant, and pauses before the next attempt. One or two refusals are normal,
     /// and get no pause. More refusals come from a race with seals or truncates by other clients;
     /// then each pause is longer.
-    async fn regrant_slowly(&mut self, why: String) -> Result<()> {
-        self.regrants += 1;
-        match self.regrants {
+    async fn pause_before_regrant(&mut self, why: String) -> Result<()> {
+        self.refused_grant_count += 1;
+        match self.refused_grant_count {
             0..=2 => Ok(()),
-            n => self.wait((PAUSE_MIN * n.min(50)).min(PAUSE_MAX), why).await,
+            n => self.wait((RETRY_PAUSE_MIN * n.min(50)).min(RETRY_PAUSE_MAX), why).await,
         }
     }
 
     async fn wait_for_space(&mut self, pause: Duration) -> Result<()> {
         let now = Instant::now();
-        let space = self.space.get_or_insert(SpaceWait {
-            until: now + SPACE_TIMEOUT,
-            polled: now,
-            seen: None,
+        let space_wait = self.space_wait.get_or_insert(SpaceWait {
+            until: now + NO_SPACE_TIMEOUT,
+            polled_at: now,
+            last_flush_progress: None,
         });
         // If another write to this file has just failed for lack of space, this write fails at
         // once: it was queued behind that write, and so has waited long enough.
-        let lacked = self.inode.state().last_no_space;
-        if now >= space.until || lacked.is_some_and(|at| at.elapsed() < SPACE_POLL_INTERVAL) {
+        let lacked = self.inode.state().last_no_space_at;
+        if now >= space_wait.until || lacked.is_some_and(|at| at.elapsed() < SPACE_POLL_INTERVAL) {
             return Err(ClientError::NoSpace(self.id()));
         }
         tokio::time::sleep(pause).await;
-        if space.seen.is_none() || space.polled.elapsed() >= SPACE_POLL_INTERVAL {
-            space.polled = Instant::now();
+        if space_wait.last_flush_progress.is_none()
+            || space_wait.polled_at.elapsed() >= SPACE_POLL_INTERVAL
+        {
+            space_wait.polled_at = Instant::now();
             if let Ok(QueryReply::StatFs(s)) = self.shared.query(Query::StatFs).await {
                 // Full data nodes take no new data, so any change in these counters means that
                 // flushes to S3 make progress. Then the timeout starts again.
-                let seen = (s.dirty_bytes, s.upload_steps);
-                if space.seen.replace(seen).is_some_and(|before| before != seen) {
-                    space.until = Instant::now() + SPACE_TIMEOUT;
-                    self.deadline = self.deadline.max(space.until + PAUSE_MAX);
+                let last_flush_progress = (s.dirty_bytes, s.upload_steps);
+                if space_wait
+                    .last_flush_progress
+                    .replace(last_flush_progress)
+                    .is_some_and(|before| before != last_flush_progress)
+                {
+                    space_wait.until = Instant::now() + NO_SPACE_TIMEOUT;
+                    self.deadline = self.deadline.max(space_wait.until + RETRY_PAUSE_MAX);
                 }
             }
         }
-        self.deadline = self.deadline.max(space.until + PAUSE_MAX);
+        self.deadline = self.deadline.max(space_wait.until + RETRY_PAUSE_MAX);
         Ok(())
     }
 }
@@ -618,24 +637,24 @@ mod tests {
             let good = reply(4096, data.clone());
             let (a, b) = (rng.random_range(0..data.len()), rng.random_range(0..data.len()));
             let (a, b) = (a.min(b), a.max(b) + 1);
-            let got = check_read(&good, base + a as u64, base + b as u64).expect("intact");
+            let got = verify_read_reply(&good, base + a as u64, base + b as u64).expect("intact");
             assert_eq!(got, data[a..b], "seed {seed}");
             let mut flipped = data;
             let at = rng.random_range(0..flipped.len());
             flipped[at] ^= 1 << rng.random_range(0..8);
             let damaged = Frame { payload: flipped.into(), ..good };
-            assert!(check_read(&damaged, base, base + 100).is_err(), "seed {seed}");
+            assert!(verify_read_reply(&damaged, base, base + 100).is_err(), "seed {seed}");
         }
     }
 
     #[test]
     fn a_reply_that_covers_less_than_asked_is_refused() {
         let frame = reply(4096, vec![7; 4096]);
-        assert!(check_read(&frame, 4096, 8192).is_ok());
-        assert!(check_read(&frame, 4095, 8192).is_err());
-        assert!(check_read(&frame, 4096, 8193).is_err());
+        assert!(verify_read_reply(&frame, 4096, 8192).is_ok());
+        assert!(verify_read_reply(&frame, 4095, 8192).is_err());
+        assert!(verify_read_reply(&frame, 4096, 8193).is_err());
         let mut short = frame.clone();
         short.body = Bytes::new();
-        assert!(check_read(&short, 4096, 8192).is_err());
+        assert!(verify_read_reply(&short, 4096, 8192).is_err());
     }
 }

@@ -3,10 +3,10 @@
 
 use crate::Result;
 use crate::base::begin::begin;
-use crate::base::budget::Budget;
+use crate::base::budget::MemoryBudget;
 use crate::base::config::Config;
 use crate::base::error::ClientError;
-use crate::journal::call::{begin_effect, replayed_write_offset, unless_aborted};
+use crate::journal::call::{begin_effect, replayed_write_offset, unless_interrupted_before_effect};
 use crate::open::buffer::SegmentId;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::transfer;
@@ -19,17 +19,17 @@ use tokio::sync::Semaphore;
 
 /// Maximum size of a segment that the writing thread begins to send itself. For a larger segment a
 /// task is spawned.
-const SEND_HERE_MAX: usize = 64 << 10;
+const SEND_WITHOUT_TASK_BYTES_MAX: usize = 64 << 10;
 
 /// Segments of the write buffer that are ready to be sent, as pairs of file offset and data.
-pub(crate) type Ready = Vec<(u64, Bytes)>;
+pub(crate) type SendableSegments = Vec<(u64, Bytes)>;
 
 /// A per-user limit on a client's write buffer and on its writes in flight. It protects other users
 /// of the same client, because a user can make their own writes wait for a grant indefinitely
 /// (R126).
 #[derive(Debug)]
 pub struct WriteShare {
-    bytes: Budget,
+    bytes: MemoryBudget,
     window: Semaphore,
 }
 
@@ -39,34 +39,34 @@ impl WriteShare {
     pub fn of(config: &Config) -> Self {
         let part = |all: usize| (all - all / 4).max(1);
         let window = Semaphore::new(part(config.write_window));
-        Self { bytes: Budget::new(part(config.write_buffer_bytes)), window }
+        Self { bytes: MemoryBudget::new(part(config.write_buffer_bytes)), window }
     }
 }
 
 /// The buffered segments that a write has made ready for sending. They are sent when this value is
 /// dropped, so the caller can reply to the writing program first.
 #[must_use]
-pub struct Unsent {
+pub struct UnsentSegments {
     inode: Arc<OpenInode>,
-    ready: Ready,
+    ready: SendableSegments,
 }
 
-impl std::fmt::Debug for Unsent {
+impl std::fmt::Debug for UnsentSegments {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Unsent").field("segments", &self.ready.len()).finish_non_exhaustive()
     }
 }
 
-impl Unsent {
-    pub(crate) fn new(inode: &Arc<OpenInode>, ready: Ready) -> Self {
+impl UnsentSegments {
+    pub(crate) fn new(inode: &Arc<OpenInode>, ready: SendableSegments) -> Self {
         Self { inode: Arc::clone(inode), ready }
     }
 }
 
-impl Drop for Unsent {
+impl Drop for UnsentSegments {
     fn drop(&mut self) {
         let ready = std::mem::take(&mut self.ready);
-        self.inode.send_all(ready);
+        self.inode.send_segments(ready);
     }
 }
 
@@ -91,8 +91,10 @@ impl OpenInode {
         // No space is reserved during the wait, so that an interrupted caller leaks no reservation.
         while !self.try_reserve_buffer(bytes) {
             for budget in own.into_iter().chain([&self.shared.write_budget]) {
-                unless_aborted(budget.wait_for(bytes, || self.shared.send_all_buffers()).map(Ok))
-                    .await?;
+                unless_interrupted_before_effect(
+                    budget.wait_for(bytes, || self.shared.send_all_buffers()).map(Ok),
+                )
+                .await?;
             }
         }
         Ok(())
@@ -105,10 +107,14 @@ impl OpenInode {
 
     /// Copies a write into the buffer if there is space and no truncate runs. Never blocks, so a
     /// FUSE thread may call it and reply at once. `Ok(None)`: use [`Self::write`].
-    pub(crate) fn try_write(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<Option<Unsent>> {
-        check_end(offset, data.len())?;
+    pub(crate) fn try_write(
+        self: &Arc<Self>,
+        offset: u64,
+        data: &[u8],
+    ) -> Result<Option<UnsentSegments>> {
+        check_end_offset(offset, data.len())?;
         if replayed_write_offset().is_some() {
-            return Ok(Some(Unsent::new(self, Ready::new())));
+            return Ok(Some(UnsentSegments::new(self, SendableSegments::new())));
         }
         let mut state = self.state();
         if state.stale {
@@ -118,12 +124,12 @@ impl OpenInode {
             return Ok(None);
         }
         let ready = self.buffer_write(&mut state, offset, data)?;
-        Ok(Some(Unsent::new(self, ready)))
+        Ok(Some(UnsentSegments::new(self, ready)))
     }
 
     /// Copies a write into the buffer. Waits for space, and for a running truncate.
     pub(crate) async fn write(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<()> {
-        check_end(offset, data.len())?;
+        check_end_offset(offset, data.len())?;
         if replayed_write_offset().is_some() {
             return Ok(());
         }
@@ -152,7 +158,7 @@ impl OpenInode {
                 if !state.is_truncating {
                     let ready = self.buffer_write(&mut state, offset, data)?;
                     drop(state);
-                    self.send_all(ready);
+                    self.send_segments(ready);
                     return Ok(());
                 }
             }
@@ -167,9 +173,9 @@ impl OpenInode {
         state: &mut InodeState,
         offset: u64,
         data: &[u8],
-    ) -> Result<Ready> {
+    ) -> Result<SendableSegments> {
         begin_effect().inspect_err(|_| self.release_buffer(data.len()))?;
-        state.note_writer(offset);
+        state.record_writing_call(offset);
         let grown = state.buffer.write(offset, data, Instant::now());
         state.note_write(crate::base::now());
         // A write sets the mtime to now, so it cancels a deferred mtime from an earlier utimes.
@@ -178,16 +184,16 @@ impl OpenInode {
             state.buffer.send_first_write_early();
         }
         self.release_buffer(data.len() - grown);
-        Ok(state.buffer.take_ready())
+        Ok(state.buffer.take_sendable_segments())
     }
 
     /// Starts to send the `ready` segments to the data nodes. The caller must not hold the lock on
     /// the inode's state, because the sending takes that lock.
-    pub(crate) fn send_all(self: &Arc<Self>, ready: Ready) {
+    pub(crate) fn send_segments(self: &Arc<Self>, ready: SendableSegments) {
         for (start, data) in ready {
             let len = data.len();
             let sending = Arc::clone(self).send(start, data);
-            if len <= SEND_HERE_MAX {
+            if len <= SEND_WITHOUT_TASK_BYTES_MAX {
                 begin(&self.shared.runtime, sending);
             } else {
                 self.shared.runtime.spawn(sending);
@@ -218,20 +224,20 @@ impl OpenInode {
                     let known = state.ends.entry(generation).or_default();
                     *known = end.max(*known);
                     state.note_uncommitted();
-                    state.last_ack = state.changes;
+                    state.last_ack_change_number = state.changes;
                 }
                 Err(e) => {
                     tracing::error!(inode = self.id.0, start, end, error = %e, "a write has failed");
-                    state.fail(e);
+                    state.record_write_failure(e);
                 }
             }
             // The write's end offset or failure must be in the journal before the segment is erased
             // from it. Otherwise a crash in between would lose the write unnoticed.
             state.save();
-            (state.buffer.complete(start), freed, state.buffer.take_ready())
+            (state.buffer.complete_segment(start), freed, state.buffer.take_sendable_segments())
         };
         drop(ticket);
-        self.send_all(ready);
+        self.send_segments(ready);
         self.release_buffer(completed);
         self.shared.read_budget.give(freed as usize);
         self.changed.notify_waiters();
@@ -241,14 +247,14 @@ impl OpenInode {
     pub(crate) async fn drain(self: &Arc<Self>) {
         let (mark, ready): (SegmentId, _) = {
             let mut state = self.state();
-            (state.buffer.make_due(), state.buffer.take_ready())
+            (state.buffer.mark_all_due(), state.buffer.take_sendable_segments())
         };
-        self.send_all(ready);
+        self.send_segments(ready);
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if !self.state().buffer.pending_upto(mark) {
+            if !self.state().buffer.has_segments_up_to(mark) {
                 return;
             }
             changed.await;
@@ -257,7 +263,7 @@ impl OpenInode {
 }
 
 /// Refuses a write beyond the largest possible file.
-pub(crate) fn check_end(offset: u64, len: usize) -> Result<()> {
+pub(crate) fn check_end_offset(offset: u64, len: usize) -> Result<()> {
     match offset.checked_add(len as u64) {
         Some(end) if end <= FILE_BYTES_MAX => Ok(()),
         _ => Err(ClientError::TooLarge),

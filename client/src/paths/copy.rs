@@ -24,9 +24,9 @@ pub struct Copied {
 }
 
 /// Removes a partial copy, under its temporary name, if the call that makes the copy is cancelled.
-struct Unfinished(Option<(FileSystem, InodeId, Vec<u8>)>);
+struct PartialCopyGuard(Option<(FileSystem, InodeId, Vec<u8>)>);
 
-impl Drop for Unfinished {
+impl Drop for PartialCopyGuard {
     fn drop(&mut self) {
         let Some((fs, dir, name)) = self.0.take() else { return };
         fs.shared.runtime.clone().spawn(async move {
@@ -71,7 +71,7 @@ impl FileSystem {
         getrandom::fill(&mut random)
             .map_err(|e| ClientError::Metadata(format!("no random bytes: {e}")))?;
         let copy = format!(".ebb-copy-{:016x}", u64::from_le_bytes(random)).into_bytes();
-        let mut unfinished = Unfinished(Some((self.clone(), parent.inode, copy.clone())));
+        let mut unfinished = PartialCopyGuard(Some((self.clone(), parent.inode, copy.clone())));
         let copied = match self.copy_tree(source, parent.inode, &copy).await {
             Ok(copied) => {
                 let named = self.rename(parent.inode, &copy, parent.inode, &name, 0).await;

@@ -4,7 +4,7 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::advise::Advice;
-use crate::calls::files::not_a_file;
+use crate::calls::files::error_unless_file;
 use crate::calls::fs::FileSystem;
 use crate::open::file::{FileHandle, OpenFlags, OpenedFile, Owner};
 use bytes::Bytes;
@@ -16,14 +16,14 @@ use futures::stream::{StreamExt, TryStreamExt};
 use std::ops::Range;
 
 /// Maximum number of symbolic links that are followed in one path.
-const LINKS_MAX: usize = 40;
+const SYMLINKS_PER_PATH_MAX: usize = 40;
 /// Number of directory entries that one listing request asks for.
-const PAGE: u32 = 1000;
+const DIR_ENTRIES_PER_REQUEST: u32 = 1000;
 /// Maximum number of unlink requests in flight during a recursive removal.
-const REMOVED_AT_ONCE: usize = 16;
+const CONCURRENT_UNLINKS_MAX: usize = 16;
 /// Maximum number of attempts to open a path, if its file is replaced between each look-up and
 /// open.
-const ATTEMPTS: usize = 10;
+const OPEN_ATTEMPTS_MAX: usize = 10;
 
 /// An entry that [`FileSystem::walk`] visits.
 #[derive(Clone, Debug)]
@@ -58,7 +58,7 @@ pub fn components(path: &[u8]) -> Result<Vec<Vec<u8>>> {
 
 /// Turns the error `NotFound` into `Ok(None)`, for steps where another client may have removed the
 /// name or its directory first.
-fn unless_removed<T>(result: Result<T>) -> Result<Option<T>> {
+fn none_if_not_found<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(ClientError::Fs(FsError::NotFound)) => Ok(None),
         result => result.map(Some),
@@ -69,7 +69,7 @@ impl FileSystem {
     /// Returns `result`, the result of a call on names in the directories `dirs`. If the call
     /// failed with ESTALE because one of those directories was removed, returns ENOENT instead, as
     /// Linux does.
-    pub async fn in_dirs<T>(&self, dirs: &[InodeId], result: Result<T>) -> Result<T> {
+    pub async fn enoent_if_dir_removed<T>(&self, dirs: &[InodeId], result: Result<T>) -> Result<T> {
         if result.as_ref().is_err_and(|e| e.errno() == nix::libc::ESTALE) {
             for dir in dirs.iter().filter(|dir| self.shared.cluster.synthetic_path(**dir).is_none())
             {
@@ -77,10 +77,11 @@ impl FileSystem {
                 // the recall of this client's lease, and the cache would show the directory as
                 // existing.
                 let cluster = &self.shared.cluster;
-                let found =
-                    cluster.query_as(cluster.session.current().0, Query::GetAttr(*dir)).await;
+                let found = cluster
+                    .query_in_session(cluster.session.current().0, Query::GetAttr(*dir))
+                    .await;
                 if let Err(ClientError::Fs(FsError::Stale)) = found
-                    && self.is_in_reach(*dir, VolumeId::NONE).await?
+                    && self.is_stale_due_to_removal(*dir, VolumeId::NONE).await?
                 {
                     return Err(FsError::NotFound.into());
                 }
@@ -94,9 +95,9 @@ impl FileSystem {
     /// access to `volume`. Pass [`VolumeId::NONE`] if the volume is unknown. Sends up to two
     /// requests.
     #[async_recursion::async_recursion]
-    pub async fn is_in_reach(&self, inode: InodeId, volume: VolumeId) -> Result<bool> {
+    pub async fn is_stale_due_to_removal(&self, inode: InodeId, volume: VolumeId) -> Result<bool> {
         // The leader is asked, because the cached map and rights may be out of date.
-        let ask = |query| self.shared.cluster.query_as(SessionId(0), query);
+        let ask = |query| self.shared.cluster.query_in_session(SessionId(0), query);
         if self.shared.cluster.synthetic.is_some()
             && volume != VolumeId::NONE
             && let QueryReply::Rights(rights) = ask(Query::Rights(None)).await?
@@ -124,7 +125,7 @@ impl FileSystem {
         let mut attr: Option<Attr> = None;
         for name in &path {
             let at = attr.map_or(InodeId::ROOT, |dir| dir.inode);
-            attr = Some(self.in_dirs(&[at], self.lookup(at, name).await).await?);
+            attr = Some(self.enoent_if_dir_removed(&[at], self.lookup(at, name).await).await?);
         }
         attr.ok_or_else(|| FsError::NotFound.into())
     }
@@ -143,10 +144,12 @@ impl FileSystem {
         'again: loop {
             let mut at = self.getattr(InodeId::ROOT).await?;
             for i in 0..todo.len() {
-                at = self.in_dirs(&[at.inode], self.lookup(at.inode, &todo[i]).await).await?;
+                at = self
+                    .enoent_if_dir_removed(&[at.inode], self.lookup(at.inode, &todo[i]).await)
+                    .await?;
                 if at.kind == FileKind::Symlink {
                     links += 1;
-                    if links > LINKS_MAX {
+                    if links > SYMLINKS_PER_PATH_MAX {
                         return Err(ClientError::Loop);
                     }
                     let target = self.readlink(at.inode).await?;
@@ -190,7 +193,8 @@ impl FileSystem {
     /// The inode at a path, if the cache has all names on the way.
     fn cached_inode(&self, path: &[Vec<u8>]) -> Option<InodeId> {
         let cluster = &self.shared.cluster;
-        let top = cluster.synthetic.as_ref().and_then(|synthetic| synthetic.volume_root_on(path));
+        let top =
+            cluster.synthetic.as_ref().and_then(|synthetic| synthetic.cached_volume_root(path));
         let (from, depth) = top.unwrap_or((InodeId::ROOT, 0));
         cluster.leased.inode_at(from, &path[depth..])
     }
@@ -201,21 +205,23 @@ impl FileSystem {
         if self.cached_inode(&components(path)?).is_none() {
             let (dir, name) = self.resolve_parent(path).await?;
             let leased_open = Box::pin(self.open_name_under_lease(dir.inode, &name)).await;
-            if let Some(file) = self.in_dirs(&[dir.inode], leased_open).await? {
+            if let Some(file) = self.enoent_if_dir_removed(&[dir.inode], leased_open).await? {
                 return Ok(file);
             }
         }
         let mut attempt = 1;
         loop {
             match self.open_inode(&self.resolve_following(path).await?).await {
-                Err(e) if e.errno() == nix::libc::ESTALE && attempt < ATTEMPTS => attempt += 1,
+                Err(e) if e.errno() == nix::libc::ESTALE && attempt < OPEN_ATTEMPTS_MAX => {
+                    attempt += 1
+                }
                 result => return result,
             }
         }
     }
 
     async fn open_inode(&self, attr: &Attr) -> Result<OpenedFile> {
-        match not_a_file(attr.kind) {
+        match error_unless_file(attr.kind) {
             Some(e) => Err(e.into()),
             None => self.open(attr.inode, OpenFlags::default()).await,
         }
@@ -320,7 +326,7 @@ impl FileSystem {
         let mut all: Vec<DirEntry> = Vec::new();
         loop {
             let after = all.last().map_or(Vec::new(), |e| e.name.clone());
-            let (page, end) = self.readdir(dir, &after, PAGE).await?;
+            let (page, end) = self.readdir(dir, &after, DIR_ENTRIES_PER_REQUEST).await?;
             let empty = page.is_empty();
             all.extend(page);
             if end || empty {
@@ -332,19 +338,22 @@ impl FileSystem {
     /// Removes an entry of a directory, with everything below it. Other clients may remove the
     /// same tree at the same time.
     pub async fn remove_tree(&self, parent: InodeId, name: &[u8]) -> Result<()> {
-        let attr = self.in_dirs(&[parent], self.lookup(parent, name).await).await?;
+        let attr = self.enoent_if_dir_removed(&[parent], self.lookup(parent, name).await).await?;
         if attr.kind != FileKind::Directory {
-            return self.in_dirs(&[parent], self.unlink(parent, name).await).await;
+            return self.enoent_if_dir_removed(&[parent], self.unlink(parent, name).await).await;
         }
         // Walks the tree depth first, with a stack instead of recursion. A directory is removed
         // once its listing is empty.
         let mut stack = vec![(parent, name.to_vec(), attr.inode)];
         while let Some((parent, name, dir)) = stack.last().cloned() {
-            let listed = self.in_dirs(&[dir], self.read_names(dir, b"", 256).await).await;
-            let (page, _) = unless_removed(listed)?.unwrap_or_default();
+            let listed =
+                self.enoent_if_dir_removed(&[dir], self.read_names(dir, b"", 256).await).await;
+            let (page, _) = none_if_not_found(listed)?.unwrap_or_default();
             if page.is_empty() {
-                let removed = self.in_dirs(&[parent], self.rmdir(parent, &name).await).await;
-                if unless_removed(removed)?.is_none() && !self.is_in_reach(dir, attr.volume).await?
+                let removed =
+                    self.enoent_if_dir_removed(&[parent], self.rmdir(parent, &name).await).await;
+                if none_if_not_found(removed)?.is_none()
+                    && !self.is_stale_due_to_removal(dir, attr.volume).await?
                 {
                     return Err(FsError::Stale.into());
                 }
@@ -358,7 +367,7 @@ impl FileSystem {
             let removed: Vec<_> =
                 files.iter().map(|entry| self.unlink_if_there(dir, &entry.name)).collect();
             futures::stream::iter(removed)
-                .buffer_unordered(REMOVED_AT_ONCE)
+                .buffer_unordered(CONCURRENT_UNLINKS_MAX)
                 .try_collect::<()>()
                 .await?;
             stack.extend(dirs.into_iter().next().map(|e| (dir, e.name, e.attr.inode)));
@@ -367,7 +376,8 @@ impl FileSystem {
     }
 
     async fn unlink_if_there(&self, dir: InodeId, name: &[u8]) -> Result<()> {
-        unless_removed(self.in_dirs(&[dir], self.unlink(dir, name).await).await).map(drop)
+        none_if_not_found(self.enoent_if_dir_removed(&[dir], self.unlink(dir, name).await).await)
+            .map(drop)
     }
 
     /// Visits a subtree: each directory before its entries, names in order. Memory is limited to
@@ -384,14 +394,14 @@ impl FileSystem {
         if !is_dir {
             return Ok(());
         }
-        struct Level {
+        struct WalkLevel {
             inode: InodeId,
             path: Vec<u8>,
             page: std::vec::IntoIter<DirEntry>,
             last: Vec<u8>,
             end: bool,
         }
-        let level = |inode, path| Level {
+        let level = |inode, path| WalkLevel {
             inode,
             path,
             page: Vec::new().into_iter(),
@@ -405,7 +415,8 @@ impl FileSystem {
                     stack.pop();
                     continue;
                 }
-                let (page, end) = self.readdir(top.inode, &top.last, PAGE).await?;
+                let (page, end) =
+                    self.readdir(top.inode, &top.last, DIR_ENTRIES_PER_REQUEST).await?;
                 top.end = end || page.is_empty();
                 if let Some(last) = page.last() {
                     top.last.clone_from(&last.name);

@@ -1,6 +1,6 @@
 //! A connection to the kernel: an open /dev/fuse.
 
-use super::REQUEST_BYTES;
+use super::IO_BYTES_MAX;
 use super::reply::Body;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::fs::File;
@@ -24,7 +24,7 @@ impl Device {
     /// that all its pages are resident. If the process were killed while the kernel faults in a
     /// page of the buffer, that request would fail instead of being resent.
     pub(crate) fn buffer() -> Vec<u8> {
-        vec![1; REQUEST_BYTES as usize + 4096]
+        vec![1; IO_BYTES_MAX as usize + 4096]
     }
 
     /// Sets whether [`Self::read`] waits for a request, or fails with `WouldBlock`.

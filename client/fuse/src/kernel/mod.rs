@@ -12,7 +12,7 @@ mod request;
 
 pub(crate) use device::Device;
 pub(crate) use reply::{Body, Entry, Listing, open};
-pub(crate) use request::{Io, Operation, RESENT, Request};
+pub(crate) use request::{Io, Operation, RESENT_BIT, Request};
 
 /// Maximum number of bytes in one read or write request from the kernel.
-pub(crate) const REQUEST_BYTES: u32 = 1 << 20;
+pub(crate) const IO_BYTES_MAX: u32 = 1 << 20;

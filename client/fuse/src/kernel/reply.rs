@@ -1,7 +1,7 @@
 //! Writes the bodies of replies.
 
-use super::REQUEST_BYTES;
-use super::request::{DIRECT_HANDLE, Init, OFFSET_MAX};
+use super::IO_BYTES_MAX;
+use super::request::{DIRECT_IO_HANDLE_BIT, Init, OFFSET_MAX};
 use ebb_client::{Attr, FileKind, Locked, StatFs};
 use std::time::Duration;
 
@@ -15,25 +15,25 @@ pub(crate) mod open {
 }
 
 /// The oldest supported minor version of the protocol, that of Linux 4.20.
-const MINOR_MIN: u32 = 28;
+const PROTOCOL_MINOR_MIN: u32 = 28;
 /// The minor version that this code speaks.
-const MINOR: u32 = 40;
+const PROTOCOL_MINOR: u32 = 40;
 /// Maximum number of background requests, such as readahead, that the kernel may have in flight.
-const BACKGROUND_MAX: u16 = 64;
+const BACKGROUND_REQUESTS_MAX: u16 = 64;
 /// Unit of `st_blocks`.
 const SECTOR_BYTES: u64 = 512;
 /// Shown in `st_blksize`, and the unit of statfs(2).
 const BLOCK_BYTES: u32 = 4096;
 /// The free space that `df` shows, and below it the free inodes. Both are arbitrary large numbers,
 /// because S3 has no capacity limit.
-const FREE_BYTES: u64 = 1 << 50;
-const FREE_INODES: u64 = 1 << 36;
+const REPORTED_FREE_BYTES: u64 = 1 << 50;
+const REPORTED_FREE_INODES: u64 = 1 << 36;
 /// Size of `fuse_entry_out`, and of `fuse_dirent` without its name.
 const ENTRY_BYTES: usize = 128;
 const DIRENT_BYTES: usize = 24;
 
 /// The FUSE features that every mount asks for in its reply to INIT, as bit positions.
-const FEATURES: [u32; 13] = [
+const WANTED_FEATURE_BITS: [u32; 13] = [
     0,  // ASYNC_READ
     3,  // ATOMIC_O_TRUNC
     4,  // EXPORT_SUPPORT
@@ -50,7 +50,7 @@ const FEATURES: [u32; 13] = [
 ];
 /// The feature bits FUSE_POSIX_LOCKS and FUSE_FLOCK_LOCKS, which make the kernel pass file locks to
 /// the mount.
-const LOCKS: u64 = 1 << 1 | 1 << 10;
+const LOCK_FEATURE_BITS: u64 = 1 << 1 | 1 << 10;
 const HAS_RESEND: u64 = 1 << 39;
 
 /// The body of a reply.
@@ -78,15 +78,23 @@ pub(crate) struct Entry<'a> {
 impl Init {
     /// The reply to INIT, with the features that both sides support. `None`: the kernel is too old.
     pub(crate) fn reply(&self, with_locks: bool) -> Option<Body> {
-        let wanted =
-            FEATURES.iter().fold(if with_locks { LOCKS } else { 0 }, |all, bit| all | 1 << bit);
+        let wanted = WANTED_FEATURE_BITS
+            .iter()
+            .fold(if with_locks { LOCK_FEATURE_BITS } else { 0 }, |all, bit| all | 1 << bit);
         let features = wanted & self.features;
-        let pages = (REQUEST_BYTES as usize / rustix::param::page_size()) as u16;
-        let body =
-            Body::default().u32(7).u32(MINOR).u32(self.read_ahead_bytes).u32(features as u32);
-        let body = body.u16(BACKGROUND_MAX).u16(BACKGROUND_MAX * 3 / 4).u32(REQUEST_BYTES).u32(1);
+        let pages = (IO_BYTES_MAX as usize / rustix::param::page_size()) as u16;
+        let body = Body::default()
+            .u32(7)
+            .u32(PROTOCOL_MINOR)
+            .u32(self.read_ahead_bytes)
+            .u32(features as u32);
+        let body = body
+            .u16(BACKGROUND_REQUESTS_MAX)
+            .u16(BACKGROUND_REQUESTS_MAX * 3 / 4)
+            .u32(IO_BYTES_MAX)
+            .u32(1);
         let body = body.u16(pages).u16(0).u32((features >> 32) as u32).bytes(&[0; 28]);
-        (self.version >= (7, MINOR_MIN)).then_some(body)
+        (self.version >= (7, PROTOCOL_MINOR_MIN)).then_some(body)
     }
 
     /// Whether the kernel can resend unanswered requests to a new server process (Linux 6.9 and
@@ -156,7 +164,7 @@ impl Body {
 
     /// Adds a `fuse_open_out`.
     pub(crate) fn opened(self, handle: u64, flags: u32) -> Self {
-        let direct = if flags & open::DIRECT_IO != 0 { DIRECT_HANDLE } else { 0 };
+        let direct = if flags & open::DIRECT_IO != 0 { DIRECT_IO_HANDLE_BIT } else { 0 };
         self.u64(handle | direct).u32(flags).u32(0)
     }
 
@@ -177,10 +185,10 @@ impl Body {
     /// Builds the reply to STATFS (`fuse_statfs_out`).
     pub(crate) fn statfs(s: &StatFs) -> Self {
         let block = u64::from(BLOCK_BYTES);
-        let (used, free) = (s.used_bytes.div_ceil(block), FREE_BYTES / block);
+        let (used, free) = (s.used_bytes.div_ceil(block), REPORTED_FREE_BYTES / block);
         let name_bytes = ebb_dataplane_protocol::NAME_BYTES_MAX as u32;
         let body = Self::default().u64(used + free).u64(free).u64(free);
-        let body = body.u64(s.inodes + FREE_INODES).u64(FREE_INODES);
+        let body = body.u64(s.inodes + REPORTED_FREE_INODES).u64(REPORTED_FREE_INODES);
         body.u32(BLOCK_BYTES).u32(name_bytes).u32(BLOCK_BYTES).bytes(&[0; 28])
     }
 }

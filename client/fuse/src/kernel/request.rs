@@ -4,13 +4,13 @@ use ebb_client::{FileHandle, Lock, LockMode, Owner, SetAttr, Time, TimeChange};
 
 /// The bit that the kernel sets in a request's unique id when it resends the request to a new
 /// server process.
-pub(crate) const RESENT: u64 = 1 << 63;
+pub(crate) const RESENT_BIT: u64 = 1 << 63;
 /// The kernel's largest offset; in a lock it means the end of the file.
 pub(super) const OFFSET_MAX: u64 = i64::MAX as u64;
 /// The bit that marks the FUSE file handle of a file that was opened with
 /// [`super::open::DIRECT_IO`]. The flags of a write don't show that, because `fcntl` can remove
 /// O_APPEND later. The mark is in the handle, so that the mount's next server process sees it, too.
-pub(super) const DIRECT_HANDLE: u64 = 1 << 63;
+pub(super) const DIRECT_IO_HANDLE_BIT: u64 = 1 << 63;
 
 /// A parsed request of the kernel.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ pub(crate) struct Io {
     /// Whether the write is the kernel's writeback of dirty pages of a memory mapping.
     pub(crate) is_writeback: bool,
     /// Whether the write must clear the file's set-user-ID and set-group-ID bits.
-    pub(crate) ends_privileges: bool,
+    pub(crate) clears_setid_bits: bool,
     /// The open(2) flags of the file, including O_SYNC or O_DSYNC if `pwritev2` has asked for a
     /// sync.
     pub(crate) flags: i32,
@@ -80,7 +80,7 @@ pub(crate) enum Operation<'a> {
     Setattr {
         set: SetAttr,
         is_by_path: bool,
-        ends_privileges: bool,
+        clears_setid_bits: bool,
     },
     Readlink,
     Symlink {
@@ -110,13 +110,13 @@ pub(crate) enum Operation<'a> {
     },
     Open {
         flags: i32,
-        ends_privileges: bool,
+        clears_setid_bits: bool,
     },
     /// Creates and opens a file. `name` is `None` for O_TMPFILE.
     Create {
         flags: i32,
         mode: u32,
-        ends_privileges: bool,
+        clears_setid_bits: bool,
         name: Option<&'a [u8]>,
     },
     Read(Io),
@@ -166,9 +166,9 @@ pub(crate) enum Operation<'a> {
 }
 
 /// A cursor over the bytes of a kernel request, which parses one field after another.
-struct Fields<'a>(&'a [u8]);
+struct FieldReader<'a>(&'a [u8]);
 
-impl<'a> Fields<'a> {
+impl<'a> FieldReader<'a> {
     fn bytes(&mut self, len: usize) -> Option<&'a [u8]> {
         self.0.split_off(..len)
     }
@@ -186,7 +186,7 @@ impl<'a> Fields<'a> {
     }
 
     fn file(&mut self) -> Option<FileHandle> {
-        self.u64().map(|handle| FileHandle(handle & !DIRECT_HANDLE))
+        self.u64().map(|handle| FileHandle(handle & !DIRECT_IO_HANDLE_BIT))
     }
 
     fn name(&mut self) -> Option<&'a [u8]> {
@@ -200,13 +200,13 @@ impl<'a> Fields<'a> {
         let flags = self.skip(8)?.u32()? as i32;
         self.skip(4)?;
         Some(Io {
-            file: FileHandle(handle & !DIRECT_HANDLE),
+            file: FileHandle(handle & !DIRECT_IO_HANDLE_BIT),
             offset,
             size,
             is_writeback: how & 1 != 0,
-            ends_privileges: how & 4 != 0,
+            clears_setid_bits: how & 4 != 0,
             flags,
-            bypasses_cache: handle & DIRECT_HANDLE != 0,
+            bypasses_cache: handle & DIRECT_IO_HANDLE_BIT != 0,
         })
     }
 
@@ -245,7 +245,7 @@ impl<'a> Fields<'a> {
             atime: has(4).then(|| time(has(7), atime, atime_ns)),
             mtime: has(5).then(|| time(has(8), mtime, mtime_ns)),
         };
-        Some(Operation::Setattr { set, is_by_path: !has(6), ends_privileges: has(11) })
+        Some(Operation::Setattr { set, is_by_path: !has(6), clears_setid_bits: has(11) })
     }
 
     /// Parses the arguments of the request with this opcode. Rust evaluates a struct's fields in
@@ -268,7 +268,7 @@ impl<'a> Fields<'a> {
             11 => Rmdir(self.name()?),
             12 => Rename { to: self.u64()?, flags: 0, name: self.name()?, new_name: self.name()? },
             13 => Link { file: self.u64()?, name: self.name()? },
-            14 => Open { flags: self.u32()? as i32, ends_privileges: self.u32()? & 1 != 0 },
+            14 => Open { flags: self.u32()? as i32, clears_setid_bits: self.u32()? & 1 != 0 },
             15 => Read(self.io()?),
             16 => {
                 let io = self.io()?;
@@ -304,7 +304,7 @@ impl<'a> Fields<'a> {
             35 | 51 => Create {
                 flags: self.u32()? as i32,
                 mode: self.u32()?,
-                ends_privileges: self.skip(4)?.u32()? & 1 != 0,
+                clears_setid_bits: self.skip(4)?.u32()? & 1 != 0,
                 name: if opcode == 35 { Some(self.name()?) } else { None },
             },
             36 => Interrupt(self.u64()?),
@@ -338,7 +338,7 @@ impl<'a> Request<'a> {
     /// Parses a request that was read from /dev/fuse. `None`: the bytes are shorter than a request
     /// header.
     pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
-        let mut fields = Fields(bytes);
+        let mut fields = FieldReader(bytes);
         let (opcode, unique, node) = (fields.skip(4)?.u32()?, fields.u64()?, fields.u64()?);
         let (owner, thread) = (Owner { uid: fields.u32()?, gid: fields.u32()? }, fields.u32()?);
         let operation = fields.skip(4)?.operation(opcode, node);
@@ -349,7 +349,7 @@ impl<'a> Request<'a> {
     /// Whether the kernel has resent this request, because the mount's previous server process had
     /// read it and died.
     pub(crate) fn is_resent(&self) -> bool {
-        self.unique & RESENT != 0
+        self.unique & RESENT_BIT != 0
     }
 }
 
@@ -365,7 +365,7 @@ impl Operation<'_> {
     }
 
     /// Whether the request may have another result if it is carried out twice.
-    pub(crate) fn changes(&self) -> bool {
+    pub(crate) fn is_non_idempotent(&self) -> bool {
         use Operation::*;
         match self {
             Open { flags, .. } => flags & libc::O_TRUNC != 0,

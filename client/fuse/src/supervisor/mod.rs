@@ -37,16 +37,16 @@ use std::time::{Duration, Instant};
 
 /// The environment variable that tells a process of `ebb mount` whether it is the supervisor or the
 /// server.
-const ROLE: &str = "EBB_MOUNT_ROLE";
+const ROLE_ENV_VAR: &str = "EBB_MOUNT_ROLE";
 /// The environment variable that lets the allocator use huge pages.
-const HUGE_PAGES: &str = "MIMALLOC_ALLOW_THP";
+const HUGE_PAGES_ENV_VAR: &str = "MIMALLOC_ALLOW_THP";
 /// The value of the role variable for a supervisor that the server process has started, because the
 /// first supervisor died.
 const RESTARTED_SUPERVISOR: &str = "supervisor-of-parent";
 /// The supervisor gives up when at least this many server processes in a row have died before they
-/// began to serve, and these failures have lasted at least [`FAILING_MAX`].
-const FAILURES_MAX: u32 = 5;
-const FAILING_MAX: Duration = Duration::from_secs(10);
+/// began to serve, and these failures have lasted at least [`FAILED_STARTS_DURATION_MAX`].
+const FAILED_STARTS_MAX: u32 = 5;
+const FAILED_STARTS_DURATION_MAX: Duration = Duration::from_secs(10);
 /// Interval, in ms, at which the supervisor checks whether the server process has died. A dead
 /// server's socket may stay open, so its closing isn't enough.
 const POLL_INTERVAL_MS: u8 = 100;
@@ -54,9 +54,9 @@ const POLL_INTERVAL_MS: u8 = 100;
 /// for the mount.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The names under which /dev/fuse and the journal are kept in systemd's file descriptor store.
-const STORED: [&str; 2] = ["fuse", "journal"];
+const SYSTEMD_FD_NAMES: [&str; 2] = ["fuse", "journal"];
 /// The number of the device /dev/fuse.
-const FUSE: u64 = makedev(10, 229);
+const FUSE_DEVICE_NUMBER: u64 = makedev(10, 229);
 
 /// What a process of `ebb mount --foreground` does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,7 +77,7 @@ pub enum Role {
 impl Role {
     /// The role of this process.
     pub fn own() -> Self {
-        match std::env::var(ROLE).as_deref() {
+        match std::env::var(ROLE_ENV_VAR).as_deref() {
             Ok("server") => Self::Server,
             Ok("upgrade") => Self::Upgrade,
             Ok(role) if role.starts_with("supervisor") => Self::Supervisor,
@@ -90,11 +90,11 @@ impl Role {
 /// process.
 fn command(program: &str, role: &str) -> Command {
     let (mut command, mut args) = (Command::new(program), std::env::args_os());
-    command.arg0(args.next().unwrap_or_default()).args(args).env(ROLE, role);
+    command.arg0(args.next().unwrap_or_default()).args(args).env(ROLE_ENV_VAR, role);
     // The supervisor runs without transparent huge pages, with which its heap would take 6 MiB.
     match role.starts_with("supervisor") {
-        true => command.env(HUGE_PAGES, "0"),
-        false => command.env_remove(HUGE_PAGES),
+        true => command.env(HUGE_PAGES_ENV_VAR, "0"),
+        false => command.env_remove(HUGE_PAGES_ENV_VAR),
     };
     command
 }
@@ -154,15 +154,15 @@ struct Supervisor {
     memo: Option<String>,
     place: Option<MountPlace>,
     /// The socket on which `ebb mount --upgrade` connects.
-    upgrades: Option<Link>,
+    upgrade_listener: Option<Link>,
     /// Set during an upgrade: the socket to the `ebb mount --upgrade` that asked for it, and the
     /// old program, which runs again if the new one fails.
-    upgrading: Option<(Link, File)>,
+    upgrade_in_progress: Option<(Link, File)>,
     /// Server processes that have died but can't be reaped yet, because one of their threads still
     /// waits in the kernel.
-    dying: Vec<Child>,
+    unreaped_servers: Vec<Child>,
     /// How many servers in a row have died before they served, and when the first one died.
-    failures: Option<(u32, Instant)>,
+    failed_starts: Option<(u32, Instant)>,
     has_served: bool,
     is_stopping: bool,
 }
@@ -172,7 +172,7 @@ struct Supervisor {
 /// # Errors
 /// A passed descriptor is wrong, or no server stays alive.
 pub fn supervise() -> io::Result<u8> {
-    let role = std::env::var(ROLE).unwrap_or_default();
+    let role = std::env::var(ROLE_ENV_VAR).unwrap_or_default();
     let passed: Vec<RawFd> = role.split(' ').filter_map(|word| word.parse().ok()).collect();
     let (origin, fds) = descriptors(&passed)?;
     let _ = nix::sys::prctl::set_name(c"ebb-supervisor");
@@ -193,21 +193,25 @@ pub fn supervise() -> io::Result<u8> {
         format: String::new(),
         memo: None,
         place: None,
-        upgrades: None,
-        upgrading: None,
-        dying: Vec::new(),
-        failures: None,
+        upgrade_listener: None,
+        upgrade_in_progress: None,
+        unreaped_servers: Vec::new(),
+        failed_starts: None,
         has_served: false,
         is_stopping: false,
     };
     let ended = supervisor.run(&mut signals);
-    if ended.is_err() && (!supervisor.dying.is_empty() || matches!(origin, Origin::Caller { .. })) {
+    if ended.is_err()
+        && (!supervisor.unreaped_servers.is_empty() || matches!(origin, Origin::Caller { .. }))
+    {
         // Aborts the FUSE connection. Another process also has /dev/fuse open, so the supervisor's
         // exit alone would leave calls on the mount hanging.
         supervisor.place.iter().for_each(crate::mount::abort);
     }
     // systemd must drop its copy of the device, or calls on the mount would hang.
-    STORED.iter().for_each(|name| notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
+    SYSTEMD_FD_NAMES
+        .iter()
+        .for_each(|name| notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
     ended
 }
 
@@ -224,7 +228,9 @@ fn descriptors(passed: &[RawFd]) -> io::Result<(Origin, Vec<OwnedFd>)> {
         let fds: Vec<_> = passed.iter().map(|n| take_descriptor(*n)).collect::<io::Result<_>>()?;
         let kind = |at: usize| File::from(fds[at].try_clone()?).metadata();
         return match journal.first() {
-            _ if !kind(0)?.file_type().is_char_device() || kind(0)?.rdev() != FUSE => {
+            _ if !kind(0)?.file_type().is_char_device()
+                || kind(0)?.rdev() != FUSE_DEVICE_NUMBER =>
+            {
                 Err(wrong(device, "this is no descriptor of /dev/fuse"))
             }
             _ if !is_connected(&fds[0]) => {
@@ -244,10 +250,13 @@ fn descriptors(passed: &[RawFd]) -> io::Result<(Origin, Vec<OwnedFd>)> {
     let is_ours = variable("LISTEN_PID") == std::process::id().to_string();
     let number =
         |wanted: &&str| names.split(':').zip(3..).find(|(name, _)| is_ours && name == wanted);
-    let stored = STORED.iter().map_while(number).map(|(_, number)| take_descriptor(number));
+    let stored =
+        SYSTEMD_FD_NAMES.iter().map_while(number).map(|(_, number)| take_descriptor(number));
     let mut fds: Vec<_> = stored.collect::<io::Result<_>>()?;
     if !fds.first().is_some_and(is_connected) {
-        STORED.iter().for_each(|name| notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
+        SYSTEMD_FD_NAMES
+            .iter()
+            .for_each(|name| notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
         fds.clear();
     }
     Ok((Origin::Systemd, fds))
@@ -259,7 +268,7 @@ impl Supervisor {
             let sockets = [
                 Some(signals.as_fd()),
                 Some(self.server.link.0.as_fd()),
-                self.upgrades.as_ref().map(|l| l.0.as_fd()),
+                self.upgrade_listener.as_ref().map(|l| l.0.as_fd()),
             ];
             let mut asked: Vec<_> =
                 sockets.into_iter().flatten().map(|s| PollFd::new(s, PollFlags::POLLIN)).collect();
@@ -271,11 +280,11 @@ impl Supervisor {
                 self.is_stopping = true;
                 let _ = kill(self.server.pid, Signal::SIGTERM);
             }
-            self.dying.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+            self.unreaped_servers.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
             match has_message.then(|| self.server.link.receive()) {
                 Some(Some((message, descriptors))) => self.take(message, descriptors),
                 None if !has_died(self.server.pid) => {
-                    if has_caller && self.upgrading.is_none() {
+                    if has_caller && self.upgrade_in_progress.is_none() {
                         self.accept_upgrade();
                     } else if has_caller {
                         std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS.into()));
@@ -290,7 +299,7 @@ impl Supervisor {
         }
     }
 
-    fn taken(&self) -> Message {
+    fn handover_message(&self) -> Message {
         Message::Taken { origin: self.origin, memo: self.memo.clone(), place: self.place.clone() }
     }
 
@@ -301,29 +310,31 @@ impl Supervisor {
                 let fds: Vec<BorrowedFd<'_>> = self.fds.iter().map(AsFd::as_fd).collect();
                 // A failed send is ignored. If the server has died, the next receive on its socket
                 // shows that.
-                let _ = self.server.link.send(&self.taken(), &fds);
+                let _ = self.server.link.send(&self.handover_message(), &fds);
                 if self.is_stopping {
                     let _ = kill(self.server.pid, Signal::SIGTERM);
                 }
             }
             Message::Keep { format, place, memo } => {
                 if self.origin == Origin::Systemd {
-                    for (name, new) in STORED.iter().zip(&descriptors).skip(self.fds.len()) {
+                    for (name, new) in
+                        SYSTEMD_FD_NAMES.iter().zip(&descriptors).skip(self.fds.len())
+                    {
                         notify(&format!("FDSTORE=1\nFDNAME={name}"), &[new.as_fd()]);
                     }
                 }
                 (self.fds, self.format, self.memo) = (descriptors, format, Some(memo));
-                if self.upgrades.is_none() {
+                if self.upgrade_listener.is_none() {
                     let listening = listen(&place.device);
                     let warn = |e: &_| tracing::warn!(error = %e, "`ebb mount --upgrade` will not find this mount");
-                    self.upgrades = listening.inspect_err(warn).ok();
+                    self.upgrade_listener = listening.inspect_err(warn).ok();
                 }
                 self.place = Some(place);
             }
             Message::Serving => {
-                (self.server.is_serving, self.has_served, self.failures) = (true, true, None);
+                (self.server.is_serving, self.has_served, self.failed_starts) = (true, true, None);
                 notify("READY=1", &[]);
-                if let Some((caller, _)) = self.upgrading.take() {
+                if let Some((caller, _)) = self.upgrade_in_progress.take() {
                     let _ = caller.send(&Message::Serving, &[]);
                 }
             }
@@ -338,7 +349,7 @@ impl Supervisor {
         let status = match self.server.child.take() {
             Some(mut child) if has_closed => Some(child.wait()?),
             child => {
-                self.dying.extend(child);
+                self.unreaped_servers.extend(child);
                 None
             }
         };
@@ -350,7 +361,7 @@ impl Supervisor {
         if self.server.is_ending || has_refused || !self.fds.first().is_some_and(is_connected) {
             return Ok(Some(code.unwrap_or((!self.server.is_ending).into())));
         }
-        if let Some((caller, program)) = self.upgrading.take() {
+        if let Some((caller, program)) = self.upgrade_in_progress.take() {
             let why = format!(
                 "the new program has died ({how}), and the old one serves again: see the mount's log"
             );
@@ -358,9 +369,9 @@ impl Supervisor {
             self.program = program;
         }
         if !self.server.is_serving {
-            let (count, since) = self.failures.get_or_insert((0, Instant::now()));
+            let (count, since) = self.failed_starts.get_or_insert((0, Instant::now()));
             *count += 1;
-            if *count >= FAILURES_MAX && since.elapsed() >= FAILING_MAX {
+            if *count >= FAILED_STARTS_MAX && since.elapsed() >= FAILED_STARTS_DURATION_MAX {
                 return Err(io::Error::other(format!(
                     "giving up: {count} servers in a row have died before they served (the last one: {how}). \
                      Calls get ENOTCONN, and unsynced writes are lost. Fix the cause, and run `ebb mount` again"
@@ -378,9 +389,9 @@ impl Supervisor {
     }
 
     fn accept_upgrade(&mut self) {
-        let Some(Ok(caller)) = self.upgrades.as_ref().map(Link::accept) else { return };
+        let Some(Ok(caller)) = self.upgrade_listener.as_ref().map(Link::accept) else { return };
         match self.upgrade(&caller) {
-            Ok(old) => self.upgrading = Some((caller, old)),
+            Ok(old) => self.upgrade_in_progress = Some((caller, old)),
             Err(e) => {
                 drop(caller.send(&Message::Failed(format!("{e}; the old program goes on")), &[]))
             }
@@ -403,7 +414,7 @@ impl Supervisor {
         let program = program.ok_or_else(|| io::Error::other("the request has no program"))?;
         let mut new = Server::start(&program, "upgrade")?;
         new.link.set_timeout(Some(UPGRADE_TIMEOUT))?;
-        let _ = new.link.send(&self.taken(), &[]);
+        let _ = new.link.send(&self.handover_message(), &[]);
         let refusal = match new.link.receive() {
             Some((Message::Take { format }, _)) if format == self.format => None,
             Some((Message::Take { format }, _)) => Some(format!(
@@ -417,7 +428,7 @@ impl Supervisor {
         };
         if let Some(why) = refusal {
             let _ = kill(new.pid, Signal::SIGKILL);
-            self.dying.extend(new.child.take());
+            self.unreaped_servers.extend(new.child.take());
             return Err(io::Error::other(why));
         }
         // The old server is killed with SIGKILL, so that an upgrade uses the same recovery path as
@@ -427,7 +438,7 @@ impl Supervisor {
         while !has_died(old.pid) {
             std::thread::sleep(Duration::from_millis(1));
         }
-        self.dying.extend(old.child);
+        self.unreaped_servers.extend(old.child);
         self.take(Message::Take { format: String::new() }, Vec::new());
         Ok(std::mem::replace(&mut self.program, program))
     }

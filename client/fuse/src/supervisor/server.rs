@@ -3,9 +3,11 @@
 //! supervisor.
 
 use super::{RESTARTED_SUPERVISOR, start};
-use crate::kernel_cache::CACHED_MAX;
+use crate::kernel_cache::KERNEL_CACHE_AGE_MAX;
 use crate::link::{Link, Message, Origin};
-use crate::mount::{MountConfig, MountError, attach, finish, prepare, sync, unmount_own};
+use crate::mount::{
+    MountConfig, MountError, attach, finish, prepare, sync, unmount_if_still_mounted,
+};
 use crate::mountinfo::MountPlace;
 use crate::notes::Notes;
 use crate::processes::has_died;
@@ -22,7 +24,7 @@ use std::time::{Duration, Instant};
 
 /// How long a server waits before it replaces a dead supervisor. The signal that killed the
 /// supervisor may be on its way to the server, too.
-const SUPERVISOR_PAUSE: Duration = Duration::from_millis(300);
+const SUPERVISOR_RESTART_PAUSE: Duration = Duration::from_millis(300);
 /// How long a new server process waits for another process to release its lock on the journal.
 const JOURNAL_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// An environment variable with which the caller of `ebb mount --fd` states that it has killed the
@@ -31,7 +33,7 @@ const JOURNAL_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 pub const UNSEEN_IS_DEAD: &str = "EBB_MOUNT_UNSEEN_IS_DEAD";
 /// How long a killed server process in another PID namespace may still take to finish a write to
 /// the journal. The new server waits this long.
-const UNSEEN_GRACE: Duration = Duration::from_secs(1);
+const UNSEEN_SERVER_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The server process's socket to the mount's supervisor.
 #[derive(Debug)]
@@ -133,7 +135,7 @@ impl SupervisorLink {
                     let _ = signal_hook::low_level::raise(libc::SIGKILL);
                 }
                 child.take().map(|mut child| child.wait());
-                std::thread::sleep(SUPERVISOR_PAUSE);
+                std::thread::sleep(SUPERVISOR_RESTART_PAUSE);
                 tracing::error!("the mount's supervisor has died: a new one starts");
                 let (supervisor, link) =
                     start(&File::open("/proc/self/exe")?, RESTARTED_SUPERVISOR)?;
@@ -181,12 +183,16 @@ impl SupervisorLink {
             let journal = Arc::clone(&journal);
             std::thread::spawn(move || fcntl(&*journal, FcntlArg::F_SETLKW(&whole_file())));
         }
-        let noted = inherited.take_notes().map_err(frozen)?.into_iter();
-        let noted = noted.filter_map(|(bytes, note)| Some((codec::decode(&bytes).ok()?, note)));
+        let mount_records = inherited.take_notes().map_err(frozen)?.into_iter();
+        let mount_records =
+            mount_records.filter_map(|(bytes, note)| Some((codec::decode(&bytes).ok()?, note)));
         let (notes, has_session) = (Notes(Some(Arc::clone(&journal))), inherited.has_session());
-        let state = InheritedState { notes, noted: noted.collect(), has_session };
-        let mut takeover =
-            Takeover { inherited, repeated: Vec::new(), cached_until: Instant::now() + CACHED_MAX };
+        let state = InheritedState { notes, mount_records: mount_records.collect(), has_session };
+        let mut takeover = Takeover {
+            inherited,
+            repeated: Vec::new(),
+            cached_until: Instant::now() + KERNEL_CACHE_AGE_MAX,
+        };
         let begin = |device: OwnedFd| {
             let place = place.unwrap_or_else(|| MountPlace::of(&path));
             let keep =
@@ -217,7 +223,7 @@ impl SupervisorLink {
                     end = session.ended() => return ending(end.map_err(frozen)),
                     () = &mut shutdown => {
                         journal.freeze();
-                        let unmounted = if is_ours { unmount_own(&place) } else { Ok(()) };
+                        let unmounted = if is_ours { unmount_if_still_mounted(&place) } else { Ok(()) };
                         let why = "it was stopped before the cluster answered: unsynced writes may be lost";
                         return ending(unmounted.and(Err(failed(io::Error::other(why)))));
                     }
@@ -267,7 +273,10 @@ fn lock(journal: &OwnedFd) -> io::Result<bool> {
         let mut other = whole_file();
         fcntl(journal, FcntlArg::F_GETLK(&mut other))?;
         let is_dead = match other.l_pid {
-            0 => std::env::var_os(UNSEEN_IS_DEAD).is_some() && began.elapsed() >= UNSEEN_GRACE,
+            0 => {
+                std::env::var_os(UNSEEN_IS_DEAD).is_some()
+                    && began.elapsed() >= UNSEEN_SERVER_GRACE_PERIOD
+            }
             pid => has_died(Pid::from_raw(pid)),
         };
         if is_dead {
