@@ -1,7 +1,8 @@
-//! The calls on whole files.
+//! The async [`Client`]: connecting, and the calls that put, get, list, rename and delete whole
+//! files.
 
 use crate::config::Config;
-use crate::file::{MODE, PIECE, Reader, Writer};
+use crate::file::{NEW_FILE_MODE, Reader, WRITE_PIECE_BYTES_MAX, Writer};
 use crate::meta::{Meta, Version};
 use crate::{Error, ErrorKind, Result};
 use bytes::Bytes;
@@ -19,31 +20,33 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-/// Entries of one request for names.
-const PAGE: u32 = 1_000;
-/// Ranges of one call that are read at a time.
-const CONCURRENCY: usize = 16;
-/// Most attempts of a put whose session ends meanwhile.
-const ATTEMPTS: usize = 3;
-/// A put of at most so many bytes sends them with the name. Larger ones go to the data nodes,
-/// whose number can grow with the load.
-const SMALL_BYTES_MAX: usize = 32 << 10;
-/// Pauses of [`Client::wait_for`]. Most look-ups are answered by this client's cache.
-const WAIT_MIN: Duration = Duration::from_micros(200);
-const WAIT_MAX: Duration = Duration::from_millis(10);
+/// Number of directory entries that one listing request asks for.
+const DIR_ENTRIES_PER_REQUEST: u32 = 1_000;
+/// Maximum number of byte ranges that one call of [`Client::get_ranges`] reads at the same time.
+const CONCURRENT_RANGE_READS_MAX: usize = 16;
+/// Maximum number of attempts of a put, if the client's session expires during each attempt.
+const PUT_ATTEMPTS_MAX: usize = 3;
+/// Maximum size of a put whose bytes are sent to the metadata servers together with the file's
+/// name. Larger files go to the data nodes, whose number can grow with the load.
+const INLINE_PUT_BYTES_MAX: usize = 32 << 10;
+/// The first pause between the polls of [`Client::wait_for`]. It doubles up to the maximum below.
+/// Polling is cheap, because this client's cache answers most look-ups.
+const WAIT_FOR_PAUSE_MIN: Duration = Duration::from_micros(200);
+const WAIT_FOR_PAUSE_MAX: Duration = Duration::from_millis(10);
 
 /// A connection to a cluster. Clones are cheap and share it.
 #[derive(Clone)]
-pub struct Client(pub(crate) Arc<Inner>);
+pub struct Client(pub(crate) Arc<ClientState>);
 
-pub(crate) struct Inner {
+pub(crate) struct ClientState {
     fs: FileSystem,
     pub(crate) owner: Owner,
     pub(crate) runtime: Handle,
     pid: u32,
     is_closed: AtomicBool,
-    /// Each running [`Client::get_and_delete`] has a read lock, so that a close can wait for them.
-    pub(crate) taking: Arc<tokio::sync::RwLock<()>>,
+    /// Each running [`Client::get_and_delete`] holds this lock for reading. A close takes it for
+    /// writing, and so waits until those calls have finished.
+    pub(crate) get_and_delete_lock: Arc<tokio::sync::RwLock<()>>,
 }
 
 impl std::fmt::Debug for Client {
@@ -57,12 +60,13 @@ impl std::fmt::Debug for Client {
 pub struct Put {
     /// Fail with [`ErrorKind::AlreadyExists`] if the file exists, instead of replacing it.
     pub if_absent: bool,
-    /// Replace only this version. Otherwise fail with [`ErrorKind::Changed`], or with
-    /// [`ErrorKind::NotFound`] if there is no file. Overrides `if_absent`.
+    /// Replace the file only if it still has this version. Otherwise fail with
+    /// [`ErrorKind::Changed`], or with [`ErrorKind::NotFound`] if there is no file. Overrides
+    /// `if_absent`.
     pub if_version: Option<Version>,
-    /// Wait until the file is durable. Without this, a put of at most 32 KiB is lost if this
-    /// process dies within 0.2 s. It does not wait for S3: only a put in a directory with
-    /// `user.ebb.durability=through` does, with or without this.
+    /// Wait until the file is durable in the cluster. Without this option, a put of at most 32 KiB
+    /// is lost if this process dies within 0.2 s. The option doesn't wait for S3. Only a put in a
+    /// directory with `user.ebb.durability=through` waits for S3, with or without this option.
     pub sync: bool,
 }
 
@@ -75,8 +79,9 @@ impl Put {
         }
     }
 
-    /// The error of a condition that doesn't hold.
-    pub(crate) fn refused(&self, path: &str, e: ClientError) -> Error {
+    /// Converts the error of a put at `path`. If `if_version` was set and the file has another
+    /// version, the result is [`ErrorKind::Changed`].
+    pub(crate) fn put_error(&self, path: &str, e: ClientError) -> Error {
         match (&e, self.if_version) {
             (ClientError::Fs(FsError::Exists), Some(version)) => Error::new(
                 ErrorKind::Changed,
@@ -88,7 +93,7 @@ impl Put {
 }
 
 /// A path without slashes at its ends.
-fn trimmed(path: &str) -> &str {
+fn trim_slashes(path: &str) -> &str {
     path.trim_matches('/')
 }
 
@@ -111,25 +116,25 @@ impl Client {
         let Config { servers, credential, label, .. } = config;
         let named = servers.join(",");
         let cluster = Cluster::connect(servers, credential, &label, limits).await.map_err(|e| {
-            if e.is_shut_out() {
+            if e.is_client_refused() {
                 return Error::on(&named)(e);
             }
             let hint = "is the cluster running? (`ebb status`)";
             Error::new(ErrorKind::NoCluster, format!("{named}: {e}; {hint}"))
         })?;
         let (uid, gid) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
-        Ok(Self(Arc::new(Inner {
+        Ok(Self(Arc::new(ClientState {
             fs: FileSystem::new(&cluster),
             owner: Owner { uid, gid },
             runtime: Handle::current(),
             pid: std::process::id(),
             is_closed: AtomicBool::new(false),
-            taking: Arc::default(),
+            get_and_delete_lock: Arc::default(),
         })))
     }
 
-    /// The file system by inode. Fails after the close, and in a forked child, which must not use
-    /// its parent's connections.
+    /// Returns the underlying inode-level file system. Fails after the client was closed, and in a
+    /// forked child, which must not use its parent's connections.
     pub(crate) fn fs(&self) -> Result<&FileSystem> {
         let why = match (self.0.pid == std::process::id(), self.0.is_closed.load(Ordering::Acquire))
         {
@@ -164,19 +169,23 @@ impl Client {
         let (mut attempt, size) = (1, parts.iter().map(|part| part.len()).sum::<usize>());
         loop {
             let put = async {
-                if size <= SMALL_BYTES_MAX {
-                    let (dir, name) = self.place(path).await?;
-                    let new = NewFile { mode: MODE, owner: self.0.owner, replace: how.replace() };
+                if size <= INLINE_PUT_BYTES_MAX {
+                    let (dir, name) = self.ensure_parent_dir(path).await?;
+                    let new = NewFile {
+                        mode: NEW_FILE_MODE,
+                        owner: self.0.owner,
+                        replace: how.replace(),
+                    };
                     let put =
                         self.fs()?.put_small(&dir, &name, parts.concat(), new, how.sync).await;
-                    let attr = put.map_err(|e| how.refused(path, e))?;
+                    let attr = put.map_err(|e| how.put_error(path, e))?;
                     progress(attr.size);
-                    return Ok(Meta::new(trimmed(path).to_owned(), &attr));
+                    return Ok(Meta::new(trim_slashes(path).to_owned(), &attr));
                 }
                 let mut writer = self.writer_with(path, how).await?;
                 let mut taken = 0;
                 for part in parts {
-                    for piece in part.chunks(PIECE) {
+                    for piece in part.chunks(WRITE_PIECE_BYTES_MAX) {
                         writer.write(piece).await?;
                         taken += piece.len() as u64;
                         progress(taken);
@@ -185,9 +194,10 @@ impl Client {
                 writer.finish().await
             };
             match put.await {
-                // The session ended before the file had a name, so the file is gone.
+                // ESTALE: the session expired before the new file got its name, so the file is
+                // gone. The put starts again.
                 Err(e) if e.errno() == ESTALE && how.if_version.is_none() => {
-                    if attempt == ATTEMPTS {
+                    if attempt == PUT_ATTEMPTS_MAX {
                         return Err(e);
                     }
                     attempt += 1;
@@ -211,13 +221,13 @@ impl Client {
     pub async fn get_ranges(&self, path: &str, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
         let reader = &self.reader(path).await?;
         let parts = stream::iter(ranges.to_vec()).map(|range| reader.read_at(range));
-        parts.buffered(CONCURRENCY).try_collect().await
+        parts.buffered(CONCURRENT_RANGE_READS_MAX).try_collect().await
     }
 
     /// The metadata of a file or directory. Follows symbolic links.
     pub async fn stat(&self, path: &str) -> Result<Meta> {
         let attr = self.fs()?.resolve_following(path.as_bytes()).await.map_err(Error::on(path))?;
-        Ok(Meta::new(trimmed(path).to_owned(), &attr))
+        Ok(Meta::new(trim_slashes(path).to_owned(), &attr))
     }
 
     /// Waits until a file or directory exists. Fails with [`ErrorKind::NotFound`] after `timeout`.
@@ -226,14 +236,14 @@ impl Client {
     /// reply, the call may take longer: see [`Config::timeout`]. A file that is written through a
     /// mount exists before it is complete.
     pub async fn wait_for(&self, path: &str, timeout: Duration) -> Result<Meta> {
-        let (begun, mut pause) = (Instant::now(), WAIT_MIN);
+        let (begun, mut pause) = (Instant::now(), WAIT_FOR_PAUSE_MIN);
         loop {
             match self.stat(path).await {
                 Err(e) if e.kind() == ErrorKind::NotFound && begun.elapsed() < timeout => {}
                 result => return result,
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(WAIT_MAX);
+            pause = (pause * 2).min(WAIT_FOR_PAUSE_MAX);
         }
     }
 
@@ -242,8 +252,9 @@ impl Client {
     /// Read the stream with `TryStreamExt` of the crate `futures`. If the directory is missing, it
     /// yields [`ErrorKind::NotFound`]. Changes during the listing may or may not show.
     pub fn list(&self, dir: &str) -> impl Stream<Item = Result<Meta>> + Send + 'static + use<> {
-        let (client, dir) = (self.clone(), trimmed(dir).to_owned());
-        // The next page begins after this name; `None`: there is none.
+        let (client, dir) = (self.clone(), trim_slashes(dir).to_owned());
+        // The last element of the state is the name after which the next page begins. It is `None`
+        // after the last page.
         let state = (client, dir, None::<InodeId>, Some(Vec::new()));
         let pages = stream::try_unfold(state, async |(client, dir, inode, after)| {
             let Some(after): Option<Vec<u8>> = after else { return Ok::<_, Error>(None) };
@@ -258,7 +269,12 @@ impl Client {
                     attr.inode
                 }
             };
-            let listed = fs.in_dirs(&[inode], fs.readdir(inode, &after, PAGE).await).await;
+            let listed = fs
+                .enoent_if_dir_removed(
+                    &[inode],
+                    fs.readdir(inode, &after, DIR_ENTRIES_PER_REQUEST).await,
+                )
+                .await;
             let (page, end) = listed.map_err(&on)?;
             let next = page.last().filter(|_| !end).map(|entry| entry.name.clone());
             let metas: Vec<Result<Meta>> = page.iter().map(|e| Ok(entry(&dir, e))).collect();
@@ -276,7 +292,8 @@ impl Client {
         let all = stream::try_unfold((self.clone(), open), async |(client, mut open)| {
             while let Some(last) = open.last_mut() {
                 let next = match last.try_next().await {
-                    // Another client has removed or replaced this subdirectory.
+                    // Another client has removed or replaced this subdirectory during the
+                    // traversal. It is treated as empty.
                     Err(e) if open.len() > 1 && matches!(e.errno(), ENOENT | ENOTDIR | ESTALE) => {
                         None
                     }
@@ -298,11 +315,11 @@ impl Client {
 
     /// Creates a directory, with all that are missing above it. Does nothing if it exists.
     pub async fn create_dir(&self, path: &str) -> Result<()> {
-        self.directory(path).await.map(drop)
+        self.ensure_dir(path).await.map(drop)
     }
 
     /// The directory at a path, which is created if it doesn't exist.
-    async fn directory(&self, path: &str) -> Result<Attr> {
+    async fn ensure_dir(&self, path: &str) -> Result<Attr> {
         let (fs, on) = (self.fs()?, Error::on(path));
         let mut at = fs.getattr(InodeId::ROOT).await.map_err(&on)?;
         let mut done = Vec::new();
@@ -324,18 +341,20 @@ impl Client {
         Ok(at)
     }
 
-    /// The directory in which a path is, and the last name. Creates missing directories.
-    pub(crate) async fn place(&self, path: &str) -> Result<(Attr, Vec<u8>)> {
+    /// Returns the parent directory of `path`, and the path's last component. Creates the missing
+    /// directories.
+    pub(crate) async fn ensure_parent_dir(&self, path: &str) -> Result<(Attr, Vec<u8>)> {
         let (fs, on) = (self.fs()?, Error::on(path));
         match fs.resolve_parent(path.as_bytes()).await {
             Err(e) if is_missing(&e) => {
                 let mut parts = ebb_client::path::components(path.as_bytes()).map_err(&on)?;
                 let name = parts.pop().unwrap_or_default();
                 let dir = String::from_utf8_lossy(&parts.join(&b'/')).into_owned();
-                match self.directory(&dir).await {
+                match self.ensure_dir(&dir).await {
                     Ok(dir) => Ok((dir, name)),
-                    // A mkdir in `.ebb/jobs` is refused, so the job has ended.
-                    Err(refused) if refused.errno() == EPERM => {
+                    // EPERM comes from a mkdir directly in `.ebb/jobs`. So the missing directory
+                    // was that of a job, which has ended.
+                    Err(put_error) if put_error.errno() == EPERM => {
                         Err(Error::new(ErrorKind::NotFound, format!("{path}: its job has ended")))
                     }
                     Err(e) => Err(e),
@@ -353,14 +372,14 @@ impl Client {
             Err(ClientError::Fs(FsError::IsDirectory)) => fs.rmdir(dir.inode, &name).await,
             result => result,
         };
-        fs.in_dirs(&[dir.inode], removed).await.map_err(on)
+        fs.enoent_if_dir_removed(&[dir.inode], removed).await.map_err(on)
     }
 
     /// Removes an empty directory. Unlike [`Self::delete`], it never removes a file.
     pub async fn delete_dir(&self, path: &str) -> Result<()> {
         let (fs, on) = (self.fs()?, Error::on(path));
         let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&on)?;
-        fs.in_dirs(&[dir.inode], fs.rmdir(dir.inode, &name).await).await.map_err(on)
+        fs.enoent_if_dir_removed(&[dir.inode], fs.rmdir(dir.inode, &name).await).await.map_err(on)
     }
 
     /// Removes a file, or a directory with everything below it. Does nothing if it doesn't exist.
@@ -394,7 +413,7 @@ impl Client {
         let (dir, name) = fs.resolve_parent(from.as_bytes()).await.map_err(&on)?;
         // Checks the source first, so that no directories are created for a rename that fails.
         fs.lookup(dir.inode, &name).await.map_err(&on)?;
-        let (new_dir, new_name) = self.place(to).await?;
+        let (new_dir, new_name) = self.ensure_parent_dir(to).await?;
         let flags = if if_absent { RENAME_NOREPLACE } else { 0 };
         let renamed = fs.rename(dir.inode, &name, new_dir.inode, &new_name, flags).await;
         renamed.map_err(Error::on(&format!("{from} to {to}")))
@@ -426,19 +445,19 @@ impl Client {
     /// Syncs, ends this client's jobs, and disconnects. Later calls fail, on all clones.
     ///
     /// Dropping a client does not sync, so its last puts may be lost. The cluster notices after 30
-    /// to 40 s that it is gone.
+    /// to 40 s that the client is gone.
     pub async fn close(&self) -> Result<()> {
         let fs = self.fs()?;
-        let _none_is_taken = self.0.taking.write().await;
+        let _none_is_taken = self.0.get_and_delete_lock.write().await;
         self.0.is_closed.store(true, Ordering::Release);
         fs.close().await.map_err(Error::on("close"))
     }
 
-    /// Like [`Self::close`] without its sync, so it takes one request. Puts without [`Put::sync`]
-    /// since the last [`Self::sync`] may be lost.
+    /// Disconnects like [`Self::close`], but doesn't sync, and so takes only one request. Puts
+    /// without [`Put::sync`] since the last [`Self::sync`] may be lost.
     pub async fn disconnect(&self) -> Result<()> {
         let fs = self.fs()?;
-        let _none_is_taken = self.0.taking.write().await;
+        let _none_is_taken = self.0.get_and_delete_lock.write().await;
         self.0.is_closed.store(true, Ordering::Release);
         fs.cluster().close().await.map_err(Error::on("close"))
     }
@@ -450,7 +469,7 @@ fn entry(dir: &str, entry: &DirEntry) -> Meta {
     Meta::new(path, &entry.attr)
 }
 
-/// A random number for a name.
+/// A random number, for the names of temporary files.
 pub(crate) fn random() -> Result<u64> {
     getrandom::u64().map_err(|e| Error::new(ErrorKind::Other, format!("no random bytes: {e}")))
 }

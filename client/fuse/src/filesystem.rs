@@ -1,8 +1,8 @@
 //! Answers the kernel's requests.
 
-use crate::answer::unless_unlinked;
+use crate::answer::stale_if_unlinked;
 use crate::connection::Reply;
-use crate::convert::{appends, open_flags, special};
+use crate::convert::{is_append_mode, open_flags, special_file_kind};
 use crate::kernel::{Body, Io, Operation, Request};
 use crate::shim::Shared;
 use crate::stats::Call;
@@ -11,25 +11,27 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 impl Shared {
-    /// Starts the work for a request.
+    /// Dispatches one kernel request to the call of the file system that answers it.
     pub(crate) fn answer(self: &Arc<Self>, request: Request<'_>, reply: Reply) {
         let Request { node, owner, thread, operation, .. } = request;
         let inode = InodeId::of_number(node);
         match operation {
             Operation::Lookup(name) => self.lookup(node, name.to_vec(), reply),
             Operation::Getattr(file) => self.start(Call::Getattr, reply, async move |s, reply| {
-                let found =
-                    s.or_removed(inode, s.fs.getattr(inode).await, &SetAttr::default()).await;
-                // If the object was replaced, a read of the old one must fail. With the new
-                // object's size, the kernel might report the end of the file instead.
+                let found = s
+                    .or_removed_dir_attr(inode, s.fs.getattr(inode).await, &SetAttr::default())
+                    .await;
+                // If the open file's S3 object was replaced, reads of that file must fail with
+                // ESTALE. If the kernel got the new object's size, it might report the end of the
+                // file instead.
                 let found = found.and_then(|attr| match file {
                     Some(file) if s.fs.is_replaced(file, &attr) => Err(ClientError::Stale),
                     _ => Ok(attr),
                 });
                 s.attributes("getattr", found, reply);
             }),
-            Operation::Setattr { set, is_by_path, ends_privileges } => {
-                self.setattr(inode, set, is_by_path.then_some(thread), ends_privileges, reply);
+            Operation::Setattr { set, is_by_path, clears_setid_bits } => {
+                self.setattr(inode, set, is_by_path.then_some(thread), clears_setid_bits, reply);
             }
             Operation::Readlink => self.start(Call::Readlink, reply, async move |s, reply| {
                 reply.with("readlink", s.fs.readlink(inode).await);
@@ -41,7 +43,11 @@ impl Shared {
                 let name = name.to_vec();
                 self.start(Call::Mkdir, reply, async move |s, reply| {
                     let made =
-                        s.fs.in_dirs(&[inode], s.fs.mkdir(inode, &name, mode, owner).await).await;
+                        s.fs.enoent_if_dir_removed(
+                            &[inode],
+                            s.fs.mkdir(inode, &name, mode, owner).await,
+                        )
+                        .await;
                     s.entry("mkdir", node, &name, made, reply);
                 });
             }
@@ -49,13 +55,21 @@ impl Shared {
                 let (name, target) = (name.to_vec(), target.to_vec());
                 self.start(Call::Symlink, reply, async move |s, reply| {
                     let made = s.fs.symlink(inode, &name, &target, owner).await;
-                    s.entry("symlink", node, &name, s.fs.in_dirs(&[inode], made).await, reply);
+                    s.entry(
+                        "symlink",
+                        node,
+                        &name,
+                        s.fs.enoent_if_dir_removed(&[inode], made).await,
+                        reply,
+                    );
                 });
             }
             Operation::Link { file, name } => {
                 let (file, name) = (InodeId::of_number(file), name.to_vec());
                 self.start(Call::Link, reply, async move |s, reply| {
-                    let made = s.fs.in_dirs(&[inode], s.fs.link(file, inode, &name).await).await;
+                    let made =
+                        s.fs.enoent_if_dir_removed(&[inode], s.fs.link(file, inode, &name).await)
+                            .await;
                     s.entry("link", node, &name, made, reply);
                 });
             }
@@ -64,47 +78,59 @@ impl Shared {
                 self.start(Call::Unlink, reply, async move |s, reply| {
                     reply.done(
                         "unlink",
-                        s.fs.in_dirs(&[inode], s.fs.unlink(inode, &name).await).await,
+                        s.fs.enoent_if_dir_removed(&[inode], s.fs.unlink(inode, &name).await).await,
                     );
                 });
             }
             Operation::Rmdir(name) => {
                 let name = name.to_vec();
                 self.start(Call::Rmdir, reply, async move |s, reply| {
-                    let result = s.fs.in_dirs(&[inode], s.fs.rmdir(inode, &name).await).await;
-                    s.follow_refusal(&result, inode, &name).await;
+                    let result =
+                        s.fs.enoent_if_dir_removed(&[inode], s.fs.rmdir(inode, &name).await).await;
+                    s.recache_name_after_enotempty(&result, inode, &name).await;
                     reply.done("rmdir", result);
                 });
             }
             Operation::Rename { to, flags, name, new_name } => {
                 self.rename(node, name.to_vec(), to, new_name.to_vec(), flags, reply);
             }
-            Operation::Open { flags, ends_privileges } => {
+            Operation::Open { flags, clears_setid_bits } => {
                 self.start(Call::Open, reply, async move |s, reply| {
-                    let opened = s.open(node, thread, open_flags(flags), appends(flags)).await;
-                    match s.opened(opened, ends_privileges).await {
+                    let opened =
+                        s.open(node, thread, open_flags(flags), is_append_mode(flags)).await;
+                    match s.opened(opened, clears_setid_bits).await {
                         Ok(file) => {
-                            let caches = s.at_open(&file.attr, file.handle, flags).await;
+                            let caches = s
+                                .prepare_kernel_cache_for_open(&file.attr, file.handle, flags)
+                                .await;
                             let is_taken = reply.ok(&Body::default().opened(file.handle.0, caches));
-                            s.release_unless(is_taken, inode, file.handle).await;
+                            s.release_unless_taken(is_taken, inode, file.handle).await;
                         }
                         Err(e) => reply.fail("open", &e),
                     }
                 });
             }
-            Operation::Create { flags, mode, ends_privileges, name: Some(name) } => {
+            Operation::Create { flags, mode, clears_setid_bits, name: Some(name) } => {
                 let name = name.to_vec();
                 self.start(Call::Create, reply, async move |s, reply| {
                     let made = s.fs.create(inode, &name, mode, owner, open_flags(flags)).await;
-                    let made = s.opened(s.fs.in_dirs(&[inode], made).await, ends_privileges).await;
-                    s.created("create", Some((inode, &name)), made, flags, reply).await;
+                    let made = s
+                        .opened(s.fs.enoent_if_dir_removed(&[inode], made).await, clears_setid_bits)
+                        .await;
+                    s.reply_created("create", Some((inode, &name)), made, flags, reply).await;
                 });
             }
             Operation::Create { flags, mode, name: None, .. } => {
                 self.start(Call::Tmpfile, reply, async move |s, reply| {
                     let made = s.fs.create_tmpfile(inode, mode, owner).await;
-                    s.created("tmpfile", None, s.fs.in_dirs(&[inode], made).await, flags, reply)
-                        .await;
+                    s.reply_created(
+                        "tmpfile",
+                        None,
+                        s.fs.enoent_if_dir_removed(&[inode], made).await,
+                        flags,
+                        reply,
+                    )
+                    .await;
                 });
             }
             Operation::Read(io) => self.start(Call::Read, reply, async move |s, reply| {
@@ -121,16 +147,18 @@ impl Shared {
                 reply.done("fsync", s.fs.fsync(file).await);
             }),
             Operation::Release(file) => self.start(Call::Release, reply, async move |s, reply| {
-                s.models.closing(inode, file).await;
+                s.models.record_close(inode, file).await;
                 reply.done("release", s.fs.release(file).await);
             }),
             Operation::Fallocate { file, offset, length, mode } => {
-                // Other modes are refused, not ignored.
+                // Only plain preallocation (mode 0) is supported. Other modes, such as punching
+                // holes, fail instead of being ignored.
                 let (0, Some(end)) = (mode, offset.checked_add(length)) else {
                     return reply.error(libc::EOPNOTSUPP);
                 };
-                // The kernel asks for the removal of set-user-ID bits only in writes. Here they are
-                // removed unless the caller is root, which stands for CAP_FSETID.
+                // The kernel says whether set-user-ID bits must be removed only in write requests,
+                // not for fallocate. So they are removed unless the caller is root, which is taken
+                // to have CAP_FSETID.
                 self.start(Call::Fallocate, reply, async move |s, reply| {
                     reply.done("fallocate", s.extend(inode, file, end, owner.uid != 0).await);
                 });
@@ -174,7 +202,7 @@ impl Shared {
             Operation::Listxattr { size } => self.list_xattrs(inode, owner.uid == 0, size, reply),
             Operation::Removexattr(name) => self.remove_xattr(inode, name, reply),
             Operation::Refused(errno) => reply.error(errno),
-            // The session answers these itself.
+            // These requests never get here: `session.rs` handles them when it reads them.
             Operation::Init(_)
             | Operation::Destroy
             | Operation::Interrupt(_)
@@ -186,43 +214,47 @@ impl Shared {
         let parent = InodeId::of_number(node);
         self.start(Call::Lookup, reply, async move |s, reply| {
             let found = match &name[..] {
-                // The kernel has only a file handle of the inode (open_by_handle_at, NFS).
-                b"." => s.fs.getattr(parent).await.and_then(unless_unlinked),
+                // The kernel looks up `.` when it has only a file handle of the inode
+                // (open_by_handle_at, NFS), and needs its attributes.
+                b"." => s.fs.getattr(parent).await.and_then(stale_if_unlinked),
                 b".." => s.parent(parent).await,
-                name => s.fs.in_dirs(&[parent], s.fs.lookup(parent, name).await).await,
+                name => {
+                    s.fs.enoent_if_dir_removed(&[parent], s.fs.lookup(parent, name).await).await
+                }
             };
             s.entry("lookup", node, &name, found, reply);
         });
     }
 
-    /// `by_path` is the calling thread if the call names a path, and `None` if it uses an open
-    /// file.
+    /// Handles chmod, chown, utimes and truncate. `by_path` is the calling thread's id if the call
+    /// names a path, and `None` if it uses an open file.
     fn setattr(
         self: &Arc<Self>,
         inode: InodeId,
         set: SetAttr,
         by_path: Option<u32>,
-        ends_privileges: bool,
+        clears_setid_bits: bool,
         reply: Reply,
     ) {
         if set.size.is_some() {
-            self.versions.written(inode);
+            self.versions.record_write(inode);
         }
-        // Only a truncate removes the set-user-ID bits here. For a chown, the metadata plane does.
-        let ends_privileges = set.size.is_some() && ends_privileges;
+        // Only a truncate clears the set-user-ID and set-group-ID bits here. For a chown, the
+        // metadata plane clears them.
+        let clears_setid_bits = set.size.is_some() && clears_setid_bits;
         self.start(Call::Setattr, reply, async move |s, reply| {
             let result = async {
                 let attr = match by_path.filter(|_| set.size.is_some()) {
                     Some(thread) => s.truncate(inode, thread, set).await?,
                     None => s.fs.setattr(inode, set).await?,
                 };
-                if ends_privileges { s.fs.end_privileges(attr).await } else { Ok(attr) }
+                if clears_setid_bits { s.fs.clear_setid_bits(attr).await } else { Ok(attr) }
             };
             let result = result.await;
             if set.size.is_some() {
-                s.models.stop(inode).await;
+                s.models.stop_stream(inode).await;
             }
-            s.attributes("setattr", s.or_removed(inode, result, &set).await, reply);
+            s.attributes("setattr", s.or_removed_dir_attr(inode, result, &set).await, reply);
         });
     }
 
@@ -235,7 +267,7 @@ impl Shared {
         owner: Owner,
         reply: Reply,
     ) {
-        let (parent, kind) = (InodeId::of_number(node), special(mode));
+        let (parent, kind) = (InodeId::of_number(node), special_file_kind(mode));
         if kind.is_none() && mode & libc::S_IFMT != libc::S_IFREG {
             return reply.error(libc::EINVAL);
         }
@@ -249,7 +281,13 @@ impl Shared {
                 s.fs.release(file.handle).await?;
                 Ok(file.attr)
             };
-            s.entry("mknod", node, &name, s.fs.in_dirs(&[parent], made.await).await, reply);
+            s.entry(
+                "mknod",
+                node,
+                &name,
+                s.fs.enoent_if_dir_removed(&[parent], made.await).await,
+                reply,
+            );
         });
     }
 
@@ -268,49 +306,51 @@ impl Shared {
         self.start(Call::Rename, reply, async move |s, reply| {
             let [from, to] = [node, new_node].map(InodeId::of_number);
             let result = s.fs.rename(from, &name, to, &new_name, flags).await;
-            let result = s.fs.in_dirs(&[from, to], result).await;
+            let result = s.fs.enoent_if_dir_removed(&[from, to], result).await;
             if result.is_ok() {
-                s.follow_rename(node, new_node, &new_name).await;
+                s.update_parent_after_rename(node, new_node, &new_name).await;
                 if flags & libc::RENAME_EXCHANGE != 0 {
-                    s.follow_rename(new_node, node, &name).await;
+                    s.update_parent_after_rename(new_node, node, &name).await;
                 }
             }
-            s.follow_refusal(&result, from, &name).await;
-            s.follow_refusal(&result, to, &new_name).await;
+            s.recache_name_after_enotempty(&result, from, &name).await;
+            s.recache_name_after_enotempty(&result, to, &new_name).await;
             reply.done("rename", result);
         });
     }
 
-    /// After ENOTEMPTY the kernel keeps a name that the client has dropped from its cache. This
-    /// look-up caches it again. Otherwise the next change of the name would wait for a recall
-    /// (R84).
-    async fn follow_refusal(&self, result: &Result<()>, dir: InodeId, name: &[u8]) {
+    /// Looks `name` up again if its rmdir or rename has failed with ENOTEMPTY. The client has
+    /// dropped the name from its cache, but the kernel keeps it. Without this look-up, the next
+    /// change of the name would have to wait for a recall (R84).
+    async fn recache_name_after_enotempty(&self, result: &Result<()>, dir: InodeId, name: &[u8]) {
         if result.as_ref().is_err_and(|e| e.errno() == libc::ENOTEMPTY) {
             let _ = self.fs.lookup(dir, name).await;
         }
     }
 
-    /// After a rename the kernel moves its own entry. If that is a directory, this updates the
-    /// parent of its node.
-    async fn follow_rename(&self, from: u64, to: u64, name: &[u8]) {
+    /// Records the new parent of a renamed directory. After a rename the kernel moves its own entry
+    /// from the directory node `from` to `to`, and the mount's table of nodes must match.
+    async fn update_parent_after_rename(&self, from: u64, to: u64, name: &[u8]) {
         let parent = InodeId::of_number(to);
         if let Ok(attr) = self.fs.lookup(parent, name).await
             && attr.kind == FileKind::Directory
         {
-            self.nodes.moved(attr.inode, from, to);
+            self.nodes.record_rename(attr.inode, from, to);
         }
     }
 
-    /// Copies a write into the client's buffer, and syncs it if the kernel won't. For an append,
-    /// `io.offset` is the end of the file as the kernel knows it, which may be old.
+    /// Handles a write: copies the data into the client's buffer, and for O_SYNC also syncs it if
+    /// the kernel will send no FSYNC. For an append, `io.offset` is the file size that the kernel
+    /// knows, which may be out of date.
     fn write(self: &Arc<Self>, inode: InodeId, io: Io, data: &[u8], reply: Reply) {
         let call = self.meter.begin(Call::Write);
-        // Pages written through a mapping have an offset, even if the file is open for appending.
-        let is_append = appends(io.flags) && !io.is_writeback;
-        let ends_privileges =
-            io.ends_privileges && self.fs.has_privileges(io.file).unwrap_or(false);
+        // The writeback of a mapping's pages must go to the given offset, even if the file is open
+        // with O_APPEND.
+        let is_append = is_append_mode(io.flags) && !io.is_writeback;
+        let clears_setid_bits =
+            io.clears_setid_bits && self.fs.has_setid_bits(io.file).unwrap_or(false);
         let copy = || match is_append {
-            _ if ends_privileges || io.needs_sync() => Ok(None),
+            _ if clears_setid_bits || io.needs_sync() => Ok(None),
             true => Ok(self.fs.try_append(io.file, data)?.map(|a| (a.offset, a.unsent))),
             false => {
                 Ok(self.fs.try_write(io.file, io.offset, data)?.map(|unsent| (io.offset, unsent)))
@@ -321,7 +361,9 @@ impl Shared {
         if let Some(copied) = copied {
             reply.with("write", copied.as_ref().map(|_| Body::size(io.size)).map_err(Clone::clone));
             self.meter.end(call);
-            // The caller already has its reply while this thread sends the bytes.
+            // Dropping `_unsent` sends the bytes, after the caller has its reply. If an append has
+            // landed at another offset than the kernel assumed, the kernel's cached pages are
+            // dropped.
             if copied.is_ok_and(|(at, _unsent)| at != io.offset) {
                 self.spawn(async move |s| s.kernel.forget_pages(inode).await);
             }
@@ -330,8 +372,8 @@ impl Shared {
         let data = data.to_vec();
         self.resume(call, reply, async move |s, reply| {
             let written = async {
-                if ends_privileges {
-                    s.fs.end_privileges(s.fs.getattr(inode).await?).await?;
+                if clears_setid_bits {
+                    s.fs.clear_setid_bits(s.fs.getattr(inode).await?).await?;
                 }
                 match is_append {
                     true => s.fs.append(io.file, &data).await,
@@ -346,9 +388,10 @@ impl Shared {
             };
             reply.with("write", done.map(|()| Body::size(io.size)));
             if was_elsewhere {
-                // In a task of its own: the call has ended.
+                // The append has landed at another offset than the kernel assumed, so the cached
+                // pages are dropped. A separate task does that, because this call has ended.
                 s.spawn(async move |s| s.kernel.forget_pages(inode).await);
-            } else if ends_privileges {
+            } else if clears_setid_bits {
                 s.kernel.forget(inode);
             }
         });

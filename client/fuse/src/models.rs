@@ -1,4 +1,5 @@
-//! Reads models ahead, whole and in order, into the kernel's pages (docs/change/PROTOCOL.md, R135).
+//! Preloads machine-learning model files, whole and in order, into the kernel's page cache
+//! (docs/change/PROTOCOL.md, R135).
 //!
 //! A model's loader maps its file and touches it out of order. The kernel then asks for one piece
 //! at a time, and each piece waits for a node or for S3. So a *stream* fetches all blocks of such a
@@ -18,18 +19,20 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit, RwLock, Semaphore};
 
-/// A smaller file has no stream.
-const FILE_BYTES_MIN: u64 = 16 << 20;
+/// Minimum size of a file that is preloaded into the page cache as a model.
+const STREAMED_FILE_BYTES_MIN: u64 = 16 << 20;
 const BLOCK_BYTES: u64 = 1 << 20;
-/// Blocks that all streams together have in flight. Each may be a connection to S3.
-const BLOCKS_MAX: usize = 48;
+/// Maximum number of blocks that all model preloads together have in flight. Each block may take a
+/// connection to S3.
+const STREAM_BLOCKS_IN_FLIGHT_MAX: usize = 48;
 /// A mapped file of another format gets a stream after so many large reads out of order.
-const LEAPS: u32 = 8;
+const OUT_OF_ORDER_READS_MIN: u32 = 8;
 /// The kernel reads at least so much around a touched page, unless the program says that its
 /// accesses are random, as databases do.
-const LEAP_BYTES_MIN: u32 = 64 << 10;
-/// Limit of remembered names of shards.
-const SHARDS_MAX: usize = 4_096;
+const OUT_OF_ORDER_READ_BYTES_MIN: u32 = 64 << 10;
+/// Maximum number of model files for which the name of the model's next file (its next "shard") is
+/// remembered.
+const MODEL_SHARD_NAMES_MAX: usize = 4_096;
 
 /// A large file that is open for reading.
 struct LargeFile {
@@ -37,30 +40,33 @@ struct LargeFile {
     handles: Vec<FileHandle>,
     /// The end of the last read, and the number of large reads out of order so far.
     next: u64,
-    leaps: u32,
-    /// A stream was tried. The file gets no second one until an open finds that it has changed.
-    is_tried: bool,
-    stream: Option<Arc<Stream>>,
+    out_of_order_reads: u32,
+    /// Whether a preload of this file was already tried. There is no second try until an open finds
+    /// that the file has changed.
+    was_stream_tried: bool,
+    stream: Option<Arc<ModelStream>>,
 }
 
-/// The streams of a mount.
-pub(crate) struct Models {
+/// The state of a mount's preloads ("streams") of model files into the kernel's page cache.
+pub(crate) struct ModelStreams {
     files: Mutex<HashMap<InodeId, LargeFile>>,
-    /// For each shard of a model: the directory and the name of the next shard.
-    next_shards: Mutex<HashMap<InodeId, (InodeId, Vec<u8>)>>,
-    window: Arc<Semaphore>,
-    /// The sizes of the files whose streams run.
+    /// For each file of a model that is split into several files: the directory and the name of the
+    /// next file.
+    next_model_shards: Mutex<HashMap<InodeId, (InodeId, Vec<u8>)>>,
+    block_permits: Arc<Semaphore>,
+    /// The total size of the files that are being preloaded now, in bytes.
     streamed_bytes: AtomicU64,
-    stores: Arc<Stores>,
+    page_cache_stores: Arc<PageCacheStores>,
 }
 
-/// The stores of bytes into the kernel that are in flight. Each file with such a store has a lock,
-/// which the store holds for reading.
+/// Tracks the writes into the kernel's page cache (FUSE_NOTIFY_STORE) that are in flight. Each file
+/// with such a write has a lock, which the write holds for reading.
 #[derive(Default)]
-struct Stores(Mutex<HashMap<InodeId, Weak<RwLock<()>>>>);
+struct PageCacheStores(Mutex<HashMap<InodeId, Weak<RwLock<()>>>>);
 
-impl Stores {
-    /// Begins a store, which lasts as long as the guard. Check afterwards that it is still right.
+impl PageCacheStores {
+    /// Marks a write into the file's page cache as in flight, until the guard is dropped. The
+    /// caller must check afterwards that its bytes are still current.
     async fn begin(&self, inode: InodeId) -> OwnedRwLockReadGuard<()> {
         let of_file = {
             let mut all = lock(&self.0);
@@ -72,106 +78,113 @@ impl Stores {
         of_file.read_owned().await
     }
 
-    /// Waits for the stores that have begun.
+    /// Waits until the writes into the file's page cache that are in flight have ended.
     async fn wait(&self, inode: InodeId) {
         let Some(of_file) = lock(&self.0).get(&inode).and_then(Weak::upgrade) else { return };
         drop(of_file.write().await);
     }
 }
 
-struct Block {
+struct StreamBlock {
     fetch: SharedFuture<BoxFuture<'static, Result<Bytes>>>,
-    /// The kernel has asked for these ranges itself, and has their pages locked.
-    asked: Vec<Range<u64>>,
+    /// The ranges of this block that the kernel is reading itself. The kernel has their pages
+    /// locked, so the preload must not write them.
+    kernel_read_ranges: Vec<Range<u64>>,
 }
 
 #[derive(Default)]
-struct Blocks {
-    in_flight: BTreeMap<u64, Block>,
-    /// All blocks below this number were begun, and so were those in `begun`.
+struct StreamBlocks {
+    in_flight: BTreeMap<u64, StreamBlock>,
+    /// The next block that the preload fetches in order. All lower blocks were already requested,
+    /// and so were the higher blocks in `begun_out_of_order`.
     next: u64,
-    begun: BTreeSet<u64>,
+    begun_out_of_order: BTreeSet<u64>,
 }
 
-struct Stream {
-    /// The kernel's node that gets the pages.
+struct ModelStream {
+    /// The FUSE node id whose page cache is filled.
     node: u64,
     size: u64,
     reader: Reader,
     connection: Arc<Connection>,
-    blocks: Mutex<Blocks>,
+    blocks: Mutex<StreamBlocks>,
     is_stopped: AtomicBool,
-    stores: Arc<Stores>,
+    page_cache_stores: Arc<PageCacheStores>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Default for Models {
+impl Default for ModelStreams {
     fn default() -> Self {
-        let (files, next_shards, streamed_bytes, stores) = Default::default();
-        let window = Arc::new(Semaphore::new(BLOCKS_MAX));
-        Self { files, next_shards, streamed_bytes, window, stores }
+        let (files, next_model_shards, streamed_bytes, page_cache_stores) = Default::default();
+        let block_permits = Arc::new(Semaphore::new(STREAM_BLOCKS_IN_FLIGHT_MAX));
+        Self { files, next_model_shards, streamed_bytes, block_permits, page_cache_stores }
     }
 }
 
-impl Models {
-    /// Records the name under which the kernel has found a file, if it is a shard of a model.
-    pub(crate) fn found(&self, a: &Attr, dir: InodeId, name: &[u8]) {
-        if let Some(next) = (a.size >= FILE_BYTES_MIN).then(|| next_shard(name)).flatten() {
-            let mut shards = lock(&self.next_shards);
-            if shards.len() >= SHARDS_MAX {
+impl ModelStreams {
+    /// If `name` looks like one file of a split model (`model-00001-of-00004…`), remembers the name
+    /// of the next file, for prefetching it later.
+    pub(crate) fn record_shard_name(&self, a: &Attr, dir: InodeId, name: &[u8]) {
+        if let Some(next) =
+            (a.size >= STREAMED_FILE_BYTES_MIN).then(|| next_model_shard_name(name)).flatten()
+        {
+            let mut shards = lock(&self.next_model_shards);
+            if shards.len() >= MODEL_SHARD_NAMES_MAX {
                 shards.clear();
             }
             shards.insert(a.inode, (dir, next));
         }
     }
 
-    /// Must come before the reply to an open. `is_same`: the kernel keeps its pages.
+    /// Records an open of a file; must be called before the reply to the open. Stops a running
+    /// preload if the open is for writing, or if the kernel drops the file's pages (`!is_same`).
     pub(crate) async fn opened(&self, a: &Attr, file: FileHandle, writes: bool, is_same: bool) {
         if writes || !is_same {
-            self.stop(a.inode).await;
+            self.stop_stream(a.inode).await;
         }
-        if !writes && a.size >= FILE_BYTES_MIN {
+        if !writes && a.size >= STREAMED_FILE_BYTES_MIN {
             let new = || LargeFile {
                 size: 0,
                 handles: Vec::new(),
                 next: 0,
-                leaps: 0,
-                is_tried: false,
+                out_of_order_reads: 0,
+                was_stream_tried: false,
                 stream: None,
             };
             let mut files = lock(&self.files);
             let large_file = files.entry(a.inode).or_insert_with(new);
             large_file.handles.push(file);
             large_file.size = a.size;
-            large_file.is_tried &= is_same;
+            large_file.was_stream_tried &= is_same;
         }
     }
 
-    /// Must come before a file is released.
-    pub(crate) async fn closing(&self, inode: InodeId, file: FileHandle) {
+    /// Records the close of a handle, and stops the file's preload if it was the last one. Must be
+    /// called before the handle is released.
+    pub(crate) async fn record_close(&self, inode: InodeId, file: FileHandle) {
         let is_last = lock(&self.files).get_mut(&inode).is_some_and(|large_file| {
             large_file.handles.retain(|other| *other != file);
             large_file.handles.is_empty()
         });
         if is_last {
-            self.stop(inode).await;
+            self.stop_stream(inode).await;
             lock(&self.files).retain(|_, large_file| {
                 !large_file.handles.is_empty() || large_file.stream.is_some()
             });
         }
     }
 
-    /// Stops the file's stream. After this returns, no bytes that were fetched earlier reach the
-    /// kernel.
-    pub(crate) async fn stop(&self, inode: InodeId) {
+    /// Stops preloading the file. After this returns, no bytes that were fetched earlier reach the
+    /// kernel's page cache.
+    pub(crate) async fn stop_stream(&self, inode: InodeId) {
         let Some(stream) = lock(&self.files).get(&inode).and_then(|w| w.stream.clone()) else {
-            return self.stores.wait(inode).await;
+            return self.page_cache_stores.wait(inode).await;
         };
         stream.is_stopped.store(true, SeqCst);
-        self.stores.wait(inode).await;
+        self.page_cache_stores.wait(inode).await;
         if let Some(large_file) = lock(&self.files).get_mut(&inode) {
             large_file.stream.take_if(|now| Arc::ptr_eq(now, &stream));
         }
@@ -179,7 +192,8 @@ impl Models {
 }
 
 impl Shared {
-    /// Reads for the kernel, and begins a stream if the file is a model.
+    /// Answers a read request of the kernel. Starts to preload the whole file into the page cache
+    /// if the file looks like a model.
     pub(crate) async fn read(
         self: &Arc<Self>,
         node: u64,
@@ -188,26 +202,28 @@ impl Shared {
     ) -> Result<Bytes> {
         let inode = InodeId::of_number(node);
         let range = io.offset..io.offset.saturating_add(io.size.into());
-        // Direct reads bypass the kernel's pages, so a stream is of no use to them.
+        // O_DIRECT reads bypass the page cache, so they neither start a preload nor read from one.
         let is_direct = io.flags & libc::O_DIRECT != 0;
-        let (mut stream, mut is_candidate, mut leaps) = (None, false, false);
+        let (mut stream, mut is_candidate, mut out_of_order_reads) = (None, false, false);
         if let Some(large_file) = lock(&self.models.files).get_mut(&inode).filter(|_| !is_direct) {
-            let is_leap =
-                io.size >= LEAP_BYTES_MIN && io.offset.abs_diff(large_file.next) > 4 * BLOCK_BYTES;
-            (large_file.next, large_file.leaps) =
-                (range.end, large_file.leaps.saturating_add(is_leap.into()));
-            (stream, is_candidate) = (large_file.stream.clone(), !large_file.is_tried);
-            leaps = is_candidate && is_leap && large_file.leaps == LEAPS;
+            let is_out_of_order = io.size >= OUT_OF_ORDER_READ_BYTES_MIN
+                && io.offset.abs_diff(large_file.next) > 4 * BLOCK_BYTES;
+            (large_file.next, large_file.out_of_order_reads) =
+                (range.end, large_file.out_of_order_reads.saturating_add(is_out_of_order.into()));
+            (stream, is_candidate) = (large_file.stream.clone(), !large_file.was_stream_tried);
+            out_of_order_reads = is_candidate
+                && is_out_of_order
+                && large_file.out_of_order_reads == OUT_OF_ORDER_READS_MIN;
         }
         if let Some(stream) = stream.filter(|stream| stream.node == node)
             && let Some(bytes) = stream.read(range).await
         {
             return Ok(bytes);
         }
-        if leaps {
+        if out_of_order_reads {
             let s = Arc::clone(self);
-            // In a blocking thread: reading the process's maps may wait for the page fault that
-            // caused this read.
+            // This runs in a blocking thread, because reading the process's memory maps may wait
+            // for the page fault that caused this read.
             tokio::task::spawn_blocking(move || {
                 is_mapped(thread, inode).then(|| s.begin_stream(node, io.file))
             });
@@ -221,19 +237,23 @@ impl Shared {
 
     fn begin_stream(self: &Arc<Self>, node: u64, file: FileHandle) {
         let inode = InodeId::of_number(node);
-        let (Ok(reader), bytes_max) = (self.fs.reader(file), available_bytes() / 5 * 4) else {
-            return;
-        };
-        let mut files = lock(&self.models.files);
-        let Some(large_file) = files.get_mut(&inode).filter(|w| !w.is_tried && w.stream.is_none())
+        let (Ok(reader), bytes_max) = (self.fs.reader(file), available_memory_bytes() / 5 * 4)
         else {
             return;
         };
-        large_file.is_tried = true;
-        // A larger file would push its own first pages out of the memory.
+        let mut files = lock(&self.models.files);
+        let Some(large_file) =
+            files.get_mut(&inode).filter(|w| !w.was_stream_tried && w.stream.is_none())
+        else {
+            return;
+        };
+        large_file.was_stream_tried = true;
+        // All running preloads together must fit into 80 % of the available memory. Otherwise a
+        // preload would evict its own first pages.
         let size = large_file.size;
         let fits = |streamed: u64| streamed.checked_add(size).filter(|all| *all <= bytes_max);
-        // Under the lock: a later open for writing finds the stream, and stops it.
+        // This check runs under the lock of the file table, so a later open for writing is sure to
+        // find the preload, and stops it.
         if !reader.is_unchanged(size)
             || self.models.streamed_bytes.fetch_update(SeqCst, SeqCst, fits).is_err()
         {
@@ -241,15 +261,22 @@ impl Shared {
         }
         let (blocks, is_stopped) = Default::default();
         let connection = Arc::clone(&self.kernel.connection);
-        let stores = Arc::clone(&self.models.stores);
-        let stream =
-            Arc::new(Stream { node, size, reader, connection, blocks, is_stopped, stores });
+        let page_cache_stores = Arc::clone(&self.models.page_cache_stores);
+        let stream = Arc::new(ModelStream {
+            node,
+            size,
+            reader,
+            connection,
+            blocks,
+            is_stopped,
+            page_cache_stores,
+        });
         large_file.stream = Some(Arc::clone(&stream));
         let s = Arc::clone(self);
         self.runtime.spawn(async move {
-            stream.run(&s.models.window).await;
+            stream.run(&s.models.block_permits).await;
             s.models.streamed_bytes.fetch_sub(size, SeqCst);
-            let next = lock(&s.models.next_shards).get(&inode).cloned();
+            let next = lock(&s.models.next_model_shards).get(&inode).cloned();
             if let Some((dir, name)) = next.filter(|_| !stream.is_stopped.load(SeqCst))
                 && let Err(e) = s.prefetch(dir, &name).await
             {
@@ -258,26 +285,31 @@ impl Shared {
         });
     }
 
-    /// Tells the kernel that a file has at least this size, by a store of its last byte: the kernel
-    /// ignores a store of no bytes. A page fault asks for no attributes, so after a short read a
-    /// mapping would get SIGBUS in bytes that were written since.
+    /// Makes the kernel raise its size of a file that another client has made longer, by writing
+    /// the file's last byte into the page cache (the kernel ignores an empty write). A page fault
+    /// doesn't refresh the attributes, so a mapping would otherwise get SIGBUS in the new bytes.
     ///
     /// Does nothing if the file is open for writing: a mapping may have changed that byte.
     pub(crate) async fn store_last_byte(&self, file: &Attr, last: u8) {
-        let _storing = self.models.stores.begin(file.inode).await;
+        let _storing = self.models.page_cache_stores.begin(file.inode).await;
         if !self.fs.has_writer(file.inode) {
             let connection = Arc::clone(&self.kernel.connection);
             let (node, at) = (file_node(file), file.size - 1);
-            // In a blocking thread: the kernel may wait for a read that this process serves.
+            // This runs in a blocking thread, because the kernel may wait for a read that this
+            // process must serve first.
             let store = move || connection.device.store(node, at, &[last]);
             let _ = tokio::task::spawn_blocking(store).await;
         }
     }
 
-    /// Has the nodes fetch a file. The kernel can't take pages of a file that it doesn't know.
+    /// Makes the data nodes fetch the file `name` from S3 into their caches. The page cache can't
+    /// be filled yet, because the kernel doesn't know the file.
     async fn prefetch(&self, dir: InodeId, name: &[u8]) -> Result<()> {
         let inode = self.fs.lookup(dir, name).await?.inode;
-        if lock(&self.models.files).get(&inode).is_some_and(|large_file| large_file.is_tried) {
+        if lock(&self.models.files)
+            .get(&inode)
+            .is_some_and(|large_file| large_file.was_stream_tried)
+        {
             return Ok(());
         }
         let file = self.fs.open(inode, OpenFlags::default()).await?.handle;
@@ -286,16 +318,17 @@ impl Shared {
     }
 }
 
-impl Stream {
-    /// Returns when all blocks were begun.
-    async fn run(self: &Arc<Self>, window: &Arc<Semaphore>) {
+impl ModelStream {
+    /// Starts to fetch each block of the file in order, as `block_permits` allows. Returns when the
+    /// last fetch has started, or the preload was stopped.
+    async fn run(self: &Arc<Self>, block_permits: &Arc<Semaphore>) {
         for number in 0..self.size.div_ceil(BLOCK_BYTES) {
-            let Ok(permit) = Arc::clone(window).acquire_owned().await else { return };
+            let Ok(permit) = Arc::clone(block_permits).acquire_owned().await else { return };
             if self.is_stopped.load(SeqCst) {
                 return;
             }
             let mut blocks = lock(&self.blocks);
-            if !blocks.begun.remove(&number) {
+            if !blocks.begun_out_of_order.remove(&number) {
                 self.begin(&mut blocks, number, Some(permit));
             }
             blocks.next = number + 1;
@@ -306,10 +339,11 @@ impl Stream {
         number * BLOCK_BYTES..self.size.min((number + 1) * BLOCK_BYTES)
     }
 
-    /// Fetches a block, and stores the parts that the kernel has not asked for.
+    /// Starts to fetch one block, and then writes into the page cache those parts that the kernel
+    /// isn't reading itself.
     fn begin(
         self: &Arc<Self>,
-        blocks: &mut Blocks,
+        blocks: &mut StreamBlocks,
         number: u64,
         permit: Option<OwnedSemaphorePermit>,
     ) {
@@ -319,21 +353,28 @@ impl Stream {
             let range = range.clone();
             async move { reader.read(range).await }.boxed().shared()
         };
-        blocks.in_flight.insert(number, Block { fetch: fetch.clone(), asked: Vec::new() });
+        blocks
+            .in_flight
+            .insert(number, StreamBlock { fetch: fetch.clone(), kernel_read_ranges: Vec::new() });
         tokio::spawn(async move {
             let bytes =
                 fetch.await.ok().filter(|bytes| bytes.len() as u64 == range.end - range.start);
-            let storing = stream.stores.begin(InodeId::of_number(stream.node)).await;
-            // In a blocking thread: the kernel may wait for a read that this process serves.
+            let storing = stream.page_cache_stores.begin(InodeId::of_number(stream.node)).await;
+            // This runs in a blocking thread, because the kernel may wait for a read that this
+            // process must serve first.
             tokio::task::spawn_blocking(move || {
-                let asked =
-                    lock(&stream.blocks).in_flight.get(&number).map(|block| block.asked.clone());
+                let kernel_read_ranges = lock(&stream.blocks)
+                    .in_flight
+                    .get(&number)
+                    .map(|block| block.kernel_read_ranges.clone());
                 let store = |bytes: Bytes| {
-                    without(range.clone(), asked.unwrap_or_default()).into_iter().all(|part| {
-                        let bytes = &bytes[(part.start - range.start) as usize
-                            ..(part.end - range.start) as usize];
-                        stream.connection.device.store(stream.node, part.start, bytes)
-                    })
+                    subtract_ranges(range.clone(), kernel_read_ranges.unwrap_or_default())
+                        .into_iter()
+                        .all(|part| {
+                            let bytes = &bytes[(part.start - range.start) as usize
+                                ..(part.end - range.start) as usize];
+                            stream.connection.device.store(stream.node, part.start, bytes)
+                        })
                 };
                 if stream.is_stopped.load(SeqCst) || !bytes.is_some_and(store) {
                     stream.is_stopped.store(true, SeqCst);
@@ -344,7 +385,8 @@ impl Stream {
         });
     }
 
-    /// The bytes of a read. `None`: the stream has passed them, or has failed.
+    /// Answers a read of the kernel from the preload's blocks, so that no block is fetched twice.
+    /// `None`: the preload has stopped or failed, or doesn't cover the range.
     async fn read(self: &Arc<Self>, range: Range<u64>) -> Option<Bytes> {
         if self.is_stopped.load(SeqCst)
             || range.end > self.size.next_multiple_of(BLOCK_BYTES)
@@ -358,11 +400,11 @@ impl Stream {
             for number in range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES) {
                 let whole = self.range_of(number);
                 let part = range.start.max(whole.start)..range.end.min(whole.end);
-                if number >= blocks.next && blocks.begun.insert(number) {
+                if number >= blocks.next && blocks.begun_out_of_order.insert(number) {
                     self.begin(&mut blocks, number, None);
                 }
                 let fetch = blocks.in_flight.get_mut(&number).map(|block| {
-                    block.asked.push(part.clone());
+                    block.kernel_read_ranges.push(part.clone());
                     block.fetch.clone()
                 });
                 parts.push(async move {
@@ -375,7 +417,8 @@ impl Stream {
         }
         let mut parts = try_join_all(parts).await.ok()?;
         let bytes = if parts.len() == 1 { parts.pop()? } else { parts.concat().into() };
-        // A short read would tell the kernel that the file ends there.
+        // A short result is returned only at the true end of the file, because the kernel takes a
+        // short read for the file's end.
         let is_whole = bytes.len() as u64 == range.end - range.start;
         (is_whole
             || range.start + bytes.len() as u64 == self.size && self.reader.is_unchanged(self.size))
@@ -384,7 +427,7 @@ impl Stream {
 }
 
 /// The parts of a range that are in none of the others.
-fn without(range: Range<u64>, mut others: Vec<Range<u64>>) -> Vec<Range<u64>> {
+fn subtract_ranges(range: Range<u64>, mut others: Vec<Range<u64>>) -> Vec<Range<u64>> {
     others.sort_by_key(|other| other.start);
     let (mut parts, mut at) = (Vec::new(), range.start);
     for other in others.into_iter().chain(std::iter::once(range.end..range.end)) {
@@ -394,7 +437,8 @@ fn without(range: Range<u64>, mut others: Vec<Range<u64>>) -> Vec<Range<u64>> {
     parts
 }
 
-/// Whether a file begins like one of safetensors, GGUF, or `torch.save`.
+/// Whether a file's first bytes are those of a model file in the format of safetensors, GGUF or
+/// `torch.save`.
 fn is_model(head: &[u8]) -> bool {
     let has_json = head.get(4..10) == Some(b"\0\0\0\0{\"");
     let has_pickle = || head[..head.len().min(256)].windows(9).any(|name| name == b"/data.pkl");
@@ -409,8 +453,9 @@ fn is_mapped(thread: u32, inode: InodeId) -> bool {
     maps.is_ok_and(|maps| maps.split(|b| *b == b'\n').any(names_it))
 }
 
-/// The name after one such as `model-00001-of-00004.safetensors`.
-fn next_shard(name: &[u8]) -> Option<Vec<u8>> {
+/// The name of a split model's next file, given a name such as `model-00001-of-00004.safetensors`.
+/// `None` for the last file, and for other names.
+fn next_model_shard_name(name: &[u8]) -> Option<Vec<u8>> {
     let (before, after) = str::from_utf8(name).ok()?.rsplit_once("-of-")?;
     let stem = before.trim_end_matches(|c: char| c.is_ascii_digit());
     let (digits, all) = (&before[stem.len()..], after.split(|c: char| !c.is_ascii_digit()).next()?);
@@ -422,8 +467,9 @@ fn next_shard(name: &[u8]) -> Option<Vec<u8>> {
     Some(format!("{stem}{next:0width$}-of-{after}", width = digits.len()).into())
 }
 
-/// Memory for pages: what the machine has free, and at most the limit of this process's cgroup.
-fn available_bytes() -> u64 {
+/// The memory that is available for the page cache, in bytes: the machine's `MemAvailable`, but at
+/// most the limit of this process's cgroup.
+fn available_memory_bytes() -> u64 {
     let read = |path: &std::path::Path| std::fs::read_to_string(path).unwrap_or_default();
     let machine = read("/proc/meminfo".as_ref()).lines().find_map(|line| {
         line.strip_prefix("MemAvailable:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
@@ -437,8 +483,9 @@ mod tests {
 
     #[test]
     fn a_shard_is_followed_by_the_next_number() {
-        let next =
-            |name: &str| next_shard(name.as_bytes()).map(|n| String::from_utf8(n).expect("text"));
+        let next = |name: &str| {
+            next_model_shard_name(name.as_bytes()).map(|n| String::from_utf8(n).expect("text"))
+        };
         assert_eq!(
             next("model-00009-of-00012.safetensors").as_deref(),
             Some("model-00010-of-00012.safetensors")
@@ -453,7 +500,7 @@ mod tests {
 
     #[test]
     fn a_block_is_stored_without_the_ranges_that_the_kernel_reads() {
-        assert_eq!(without(10..90, vec![50..60, 20..30, 25..40]), [10..20, 40..50, 60..90]);
-        assert!(without(10..90, vec![50..90, 10..50]).is_empty());
+        assert_eq!(subtract_ranges(10..90, vec![50..60, 20..30, 25..40]), [10..20, 40..50, 60..90]);
+        assert!(subtract_ranges(10..90, vec![50..90, 10..50]).is_empty());
     }
 }

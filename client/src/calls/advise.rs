@@ -14,14 +14,14 @@ use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 use std::sync::{Arc, PoisonError, Weak};
 
-/// Requests in flight for one range. A node's core runs eight prefetches at a time, for all clients
-/// together.
-const AT_ONCE: usize = 8;
+/// Maximum number of prefetch requests in flight for one byte range. A core of a data node runs
+/// eight prefetches at a time, for all clients together, so more would only wait.
+const PREFETCH_REQUESTS_IN_FLIGHT_MAX: usize = 8;
 
-/// How a file will be read.
+/// A hint about how a file will be read, as for `posix_fadvise(2)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Advice {
-    /// No advice. The client finds the pattern from the handle's reads.
+    /// No hint. The client detects from the handle's reads whether they are sequential.
     Normal,
     /// This handle reads from lower to higher offsets. Readahead starts with the first read, at any
     /// offset.
@@ -29,17 +29,19 @@ pub enum Advice {
     /// This handle reads at random offsets. The client and the nodes fetch only the requested data
     /// (the nodes in pieces of 256 KiB).
     Random,
-    /// This handle reads the range, with several calls at a time. The client doesn't read ahead.
+    /// The caller will read exactly this range, with several calls at a time of its own. So the
+    /// client does no readahead.
     Exactly,
-    /// The range will be read soon. The nodes fetch missing data from S3. The call doesn't wait,
-    /// and only the later read reports errors.
+    /// The range will be read soon, so the data nodes fetch its missing parts from S3. The call
+    /// doesn't wait for that, and only the later read reports errors.
     WillNeed,
-    /// The range was read. The client drops its readahead data; the nodes keep theirs.
+    /// The range won't be read again. The client drops its readahead data for the range; the data
+    /// nodes keep their cached copy.
     DontNeed,
 }
 
 impl FileSystem {
-    /// A reader of an open file.
+    /// Creates a [`Reader`] for an open file, which reads without the client's readahead.
     pub fn reader(&self, handle: FileHandle) -> Result<Reader> {
         Ok(Reader(Arc::clone(&self.file(handle)?.inode)))
     }
@@ -64,7 +66,7 @@ impl FileSystem {
                 let is_whole = range.start == 0 && range.end >= file.inode.state().size();
                 reads(Pattern::CallerReadsAhead { to_end: is_whole });
             }
-            Advice::WillNeed => will_need(&file.inode, range),
+            Advice::WillNeed => spawn_prefetch(&file.inode, range),
             Advice::DontNeed => {
                 let content = file.inode.state().content.take();
                 content.and_then(|c| self.shared.cluster.leased.contents.take(&c.version));
@@ -76,7 +78,8 @@ impl FileSystem {
     }
 }
 
-/// Reads an open file for a caller that reads ahead itself. It works until the file's last close.
+/// Reads an open file without readahead, for a caller that schedules its own reads in advance. The
+/// reader works until the file's last close.
 #[derive(Clone)]
 pub struct Reader(Arc<OpenInode>);
 
@@ -87,16 +90,17 @@ impl std::fmt::Debug for Reader {
 }
 
 impl Reader {
-    /// Reads a range; less only at the end of the file.
+    /// Reads a range of bytes. Returns fewer bytes only at the end of the file.
     pub async fn read(&self, range: Range<u64>) -> Result<bytes::Bytes> {
         let detector = PatternDetector::of(Pattern::CallerReadsAhead { to_end: false }).into();
         self.0.read(&detector, range.start, range.end.saturating_sub(range.start)).await
     }
 
-    /// Whether the file has this size, and this client has it open only for reading.
+    /// Whether the file still has `size` bytes, and no handle of this client has it open for
+    /// writing.
     pub fn is_unchanged(&self, size: u64) -> bool {
         let state = self.0.state();
-        state.size() == size && !state.phases.keys().any(|file| FileHandle(*file).writes())
+        state.size() == size && !state.phases.keys().any(|file| FileHandle(*file).is_for_writing())
     }
 
     /// Returns when the nodes have fetched the whole file from S3.
@@ -106,9 +110,9 @@ impl Reader {
     }
 }
 
-fn will_need(inode: &Arc<OpenInode>, range: Range<u64>) {
+fn spawn_prefetch(inode: &Arc<OpenInode>, range: Range<u64>) {
     let end = range.end.min(inode.state().size());
-    let Ok(one) = Arc::clone(&inode.shared.advices).try_acquire_owned() else { return };
+    let Ok(one) = Arc::clone(&inode.shared.prefetch_permits).try_acquire_owned() else { return };
     let weak = Arc::downgrade(inode);
     inode.shared.runtime.spawn(async move {
         if let Err(e) = prefetch_all(weak, range.start..end).await {
@@ -119,11 +123,16 @@ fn will_need(inode: &Arc<OpenInode>, range: Range<u64>) {
 }
 
 async fn prefetch_all(inode: Weak<OpenInode>, range: Range<u64>) -> Result<()> {
-    let parts = stream::iter(by_chunk(range.start, range.end));
-    parts.map(|part| prefetch(inode.clone(), part)).buffer_unordered(AT_ONCE).try_collect().await
+    let parts = stream::iter(split_at_chunks(range.start, range.end));
+    parts
+        .map(|part| prefetch(inode.clone(), part))
+        .buffer_unordered(PREFETCH_REQUESTS_IN_FLIGHT_MAX)
+        .try_collect()
+        .await
 }
 
-/// Fetches a part, unless the file was closed.
+/// Makes the data node fetch the byte range `part` into its cache. Does nothing if the file was
+/// closed meanwhile.
 async fn prefetch(inode: Weak<OpenInode>, part: Range<u64>) -> Result<()> {
     match inode.upgrade() {
         Some(inode) => transfer::prefetch(&inode, part.start, part.end).await,
@@ -131,7 +140,7 @@ async fn prefetch(inode: Weak<OpenInode>, part: Range<u64>) -> Result<()> {
     }
 }
 
-fn by_chunk(start: u64, end: u64) -> impl Iterator<Item = Range<u64>> {
+fn split_at_chunks(start: u64, end: u64) -> impl Iterator<Item = Range<u64>> {
     let mut at = start;
     std::iter::from_fn(move || {
         let part = at..end.min(ChunkIndex::of_offset(at).start() + u64::from(CHUNK_BYTES));
@@ -142,15 +151,15 @@ fn by_chunk(start: u64, end: u64) -> impl Iterator<Item = Range<u64>> {
 
 #[cfg(test)]
 mod tests {
-    use super::by_chunk;
+    use super::split_at_chunks;
 
     const CHUNK: u64 = ebb_dataplane_protocol::CHUNK_BYTES as u64;
 
     #[test]
     fn parts_are_in_one_chunk_each_and_cover_the_range() {
-        let parts: Vec<_> = by_chunk(7, 2 * CHUNK + 1).collect();
+        let parts: Vec<_> = split_at_chunks(7, 2 * CHUNK + 1).collect();
         assert_eq!(parts, [7..CHUNK, CHUNK..2 * CHUNK, 2 * CHUNK..2 * CHUNK + 1]);
-        assert_eq!(by_chunk(CHUNK, 2 * CHUNK).count(), 1);
-        assert_eq!(by_chunk(9, 9).count() + by_chunk(9, 3).count(), 0);
+        assert_eq!(split_at_chunks(CHUNK, 2 * CHUNK).count(), 1);
+        assert_eq!(split_at_chunks(9, 9).count() + split_at_chunks(9, 3).count(), 0);
     }
 }

@@ -4,13 +4,13 @@ use crate::Result;
 use crate::base::deadline::lock_until;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
-use crate::journal::call::{SystemCall, begin_effect, unless_aborted};
+use crate::journal::call::{SystemCall, begin_effect, unless_interrupted_before_effect};
 use crate::journal::saved::{Record, SavedFile};
-use crate::open::append::Claim;
+use crate::open::append::AppendClaim;
 use crate::open::file::{FileHandle, OpenFile, OpenFlags, OpenedFile, Owner};
 use crate::open::inode::{OpenInode, SessionHandle};
 use crate::open::phase::Phase;
-use crate::open::writer::Unsent;
+use crate::open::writer::UnsentSegments;
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use ebb_dataplane_protocol::{InodeId, Lineage};
@@ -25,7 +25,8 @@ impl FileSystem {
         self.shared.files().get(&handle.0).cloned().ok_or(ClientError::BadHandle)
     }
 
-    /// Creates a file and opens it for writing; opens an existing one unless `exclusive`.
+    /// Creates a file, and opens it as `flags` say. If the name exists, opens that file instead,
+    /// unless `flags.exclusive` is set.
     pub async fn create(
         &self,
         parent: InodeId,
@@ -41,12 +42,12 @@ impl FileSystem {
             {
                 return Ok(file);
             }
-            None => {
-                self.save_file(Box::pin(self.create_named(parent, name, mode, owner, flags)).await?)
-            }
+            None => self.journal_open_file(
+                Box::pin(self.create_named(parent, name, mode, owner, flags)).await?,
+            ),
         };
-        // A new write-through file is flushed here if it is opened for reading, because the close
-        // of such a handle doesn't flush.
+        // A write-through file must be in S3 when its calls return. The close of a read-only handle
+        // doesn't flush, so a file that is created with such a handle is flushed here.
         if !flags.write
             && let Err(e) = self.file(file.handle)?.inode.flush_if_write_through().await
         {
@@ -54,8 +55,9 @@ impl FileSystem {
             return Err(e);
         }
         if flags.truncate && !file.created && file.attr.size > 0 {
-            // The inode was not known before, and this client's earlier writes to it must be sent
-            // before the truncate.
+            // O_TRUNC is a separate step, because the file's inode was unknown until the reply.
+            // This client's buffered writes to that inode must be sent before the truncate, which
+            // `setattr` does.
             let set = SetAttr { size: Some(0), ..SetAttr::default() };
             match self.setattr(file.attr.inode, set).await {
                 Ok(attr) => file.attr = attr,
@@ -91,8 +93,9 @@ impl FileSystem {
         self.opened(reply, epoch, flags)
     }
 
-    /// Writes the record of an opened file to the journal.
-    pub(crate) fn save_file(&self, opened: OpenedFile) -> OpenedFile {
+    /// Records an open file in the mount's journal, so that the next server process can restore it
+    /// after a crash. Returns `opened` unchanged.
+    pub(crate) fn journal_open_file(&self, opened: OpenedFile) -> OpenedFile {
         if let Some(journal) = &self.shared.cluster.journal
             && let Ok(file) = self.file(opened.handle)
         {
@@ -110,41 +113,57 @@ impl FileSystem {
         opened
     }
 
-    /// The file that an earlier process has opened for the current system call.
+    /// The file that the mount's previous server process had already opened for the current system
+    /// call, if the kernel is repeating that call after a crash.
     pub(crate) fn replayed_open(&self) -> Option<OpenedFile> {
         let (id, created) = SystemCall::current()?.prior_effects(|earlier| earlier.file.take())?;
-        let attr = self.file(FileHandle(id)).ok()?.inode.state().effective();
+        let attr = self.file(FileHandle(id)).ok()?.inode.state().effective_attr();
         Some(OpenedFile { handle: FileHandle(id), attr, created })
     }
 
     /// Opens an existing file. The returned attributes are current (close-to-open consistency).
     pub async fn open(&self, inode: InodeId, flags: OpenFlags) -> Result<OpenedFile> {
-        self.open_at(inode, flags, false).await
+        self.open_or_replay(inode, flags, false).await
     }
 
     /// Opens a file for writes at its end only ([`Self::append`]).
     pub async fn open_to_append(&self, inode: InodeId) -> Result<OpenedFile> {
         let flags = OpenFlags { write: true, ..OpenFlags::default() };
-        self.open_at(inode, flags, true).await
+        self.open_or_replay(inode, flags, true).await
     }
 
-    async fn open_at(&self, inode: InodeId, flags: OpenFlags, append: bool) -> Result<OpenedFile> {
+    async fn open_or_replay(
+        &self,
+        inode: InodeId,
+        flags: OpenFlags,
+        append: bool,
+    ) -> Result<OpenedFile> {
         match self.replayed_open() {
             Some(file) => Ok(file),
             None => {
-                let file = self.open_now(inode, flags, append).await?;
-                // A file that the mount opens for itself gets no record, because the kernel would
-                // never close it at the next server.
-                Ok(if SystemCall::current().is_some() { self.save_file(file) } else { file })
+                let file = self.open_existing(inode, flags, append).await?;
+                // Only opens for a system call are journaled. The kernel doesn't know a file that
+                // the mount opens for itself, so after a restart that file would never be closed.
+                Ok(if SystemCall::current().is_some() {
+                    self.journal_open_file(file)
+                } else {
+                    file
+                })
             }
         }
     }
 
-    async fn open_now(&self, inode: InodeId, flags: OpenFlags, append: bool) -> Result<OpenedFile> {
+    async fn open_existing(
+        &self,
+        inode: InodeId,
+        flags: OpenFlags,
+        append: bool,
+    ) -> Result<OpenedFile> {
         let reads = !flags.write && !flags.truncate;
         let OpenFlags { write, truncate, exclusive: _ } = flags;
-        // An earlier close may still be returning the claim to the end.
-        let ending = append.then(|| self.shared.end_claim_lock(inode));
+        // An append needs the exclusive claim to the file's end. The lock waits for an earlier
+        // close that may still be returning that claim.
+        let ending = append.then(|| self.shared.append_claim_lock(inode));
         let ending = match &ending {
             Some(ending) => Some(lock_until(ending, self.shared.cluster.deadline()).await?),
             None => None,
@@ -161,18 +180,19 @@ impl FileSystem {
             let (reply, epoch) = self.shared.cluster.mutate(op, None).await?;
             let claim = match &reply {
                 OpReply::Opened(opened) if ending.is_some() => {
-                    Some(Claim::of_open(epoch, opened.has_other_writers))
+                    Some(AppendClaim::of_open(epoch, opened.has_other_writers))
                 }
                 _ => None,
             };
             let file = self.opened(reply, epoch, flags)?;
             if let Some(inode) = self.shared.inode(inode) {
                 let mut state = inode.state();
-                state.end_claim = claim.or(state.end_claim.take());
+                state.append_claim = claim.or(state.append_claim.take());
             }
             return Ok(file);
         };
-        // O_TRUNC of a file that this client writes: its earlier writes are sent first.
+        // This is an O_TRUNC of a file that this client has open already. Buffered writes are sent
+        // first, so that none of them lands after the truncate.
         known.block_writes().await;
         known.drain().await;
         let result = self.shared.cluster.mutate(op, None).await;
@@ -186,18 +206,19 @@ impl FileSystem {
         result
     }
 
-    /// Registers an open file for the reply to an open or a create in the session of `epoch`.
+    /// Registers an open file from the leader's reply to an open or a create. `epoch` identifies
+    /// the session in which the request was made.
     pub(crate) fn opened(
         &self,
         reply: OpReply,
         epoch: u64,
         flags: OpenFlags,
     ) -> Result<OpenedFile> {
-        self.opened_as(self.shared.new_file(flags.write), reply, epoch)
+        self.register_opened_as(self.shared.new_file(flags.write), reply, epoch)
     }
 
-    /// Like [`Self::opened`], under a given handle.
-    pub(crate) fn opened_as(
+    /// Like [`Self::opened`], but the open file gets the handle `file` instead of a new handle.
+    pub(crate) fn register_opened_as(
         &self,
         file: FileHandle,
         reply: OpReply,
@@ -206,28 +227,31 @@ impl FileSystem {
         let OpReply::Opened(opened) = reply else {
             return Err(ClientError::Metadata("no handle in the reply".into()));
         };
-        let inode = self.attach(&opened.attr, opened.lineage);
-        // If the handle can't be installed (a malformed grant), it ends with the session.
-        inode.install(&opened, epoch).inspect_err(|_| self.detach(&inode))?;
-        // Only a writer's close commits, so only a writer may defer attribute changes.
-        inode.state().is_new |= opened.created && file.writes();
-        let remote = SessionHandle { handle: opened.handle, epoch, write: file.writes() };
+        let inode = self.attach_open_inode(&opened.attr, opened.lineage);
+        // If the reply's grant is malformed, the open fails. The leader's handle is not released
+        // then: it ends with the session.
+        inode.install_opened(&opened, epoch).inspect_err(|_| self.detach_open_inode(&inode))?;
+        // Marks the file as new, which defers its attribute changes to the first commit. That is
+        // allowed only for a writer, because only a writer's close commits.
+        inode.state().is_new |= opened.created && file.is_for_writing();
+        let remote = SessionHandle { handle: opened.handle, epoch, write: file.is_for_writing() };
         let (handle, attr) = self.register_file(file, inode, Phase::Handle(remote));
         Ok(OpenedFile { handle, attr, created: opened.created })
     }
 
-    /// Adds an open file to the tables. Returns its handle and its attributes.
+    /// Adds an open file to the client's table of open files, and to its inode. Returns the file's
+    /// handle and attributes.
     pub(crate) fn register_file(
         &self,
         file: FileHandle,
         inode: Arc<OpenInode>,
         phase: Phase,
     ) -> (FileHandle, Attr) {
-        let (id, write) = (file.0, file.writes());
+        let (id, write) = (file.0, file.is_for_writing());
         let (attr, failures) = {
             let mut state = inode.state();
             state.phases.insert(id, phase);
-            (state.effective(), state.failures)
+            (state.effective_attr(), state.failures)
         };
         let file = OpenFile {
             id,
@@ -241,8 +265,9 @@ impl FileSystem {
         (FileHandle(id), attr)
     }
 
-    /// The open inode of this lineage, with one more open counted. Creates it if there is none.
-    pub(crate) fn attach(&self, attr: &Attr, lineage: Lineage) -> Arc<OpenInode> {
+    /// Returns the shared state of an open inode, and counts one more open in it. Creates new state
+    /// if the inode isn't open yet, or if its S3 object was replaced (another `lineage`).
+    pub(crate) fn attach_open_inode(&self, attr: &Attr, lineage: Lineage) -> Arc<OpenInode> {
         let mut inodes = self.shared.inodes();
         let same = |i: &&Arc<OpenInode>, lineage: Lineage| {
             let state = i.state();
@@ -251,7 +276,7 @@ impl FileSystem {
         let inode = match inodes.get(&attr.inode).filter(|i| same(i, lineage)) {
             Some(inode) => Arc::clone(inode),
             None => {
-                let number = self.shared.new_number();
+                let number = self.shared.next_open_number();
                 let new = OpenInode::new(Arc::clone(&self.shared), attr.clone(), lineage, number);
                 let new = Arc::new(new);
                 if let Some(old) = inodes.insert(attr.inode, Arc::clone(&new)) {
@@ -263,7 +288,7 @@ impl FileSystem {
         let mut state = inode.state();
         state.opens += 1;
         // If the file was changed elsewhere, its readahead data is invalid.
-        let old = state.effective();
+        let old = state.effective_attr();
         let changed = old.etag != attr.etag || old.mtime != attr.mtime;
         let freed = if changed { state.blocks.clear() } else { 0 };
         drop(state);
@@ -271,8 +296,9 @@ impl FileSystem {
         inode
     }
 
-    /// Undoes an [`Self::attach`]. After the last open, the inode leaves the table.
-    pub(crate) fn detach(&self, inode: &Arc<OpenInode>) {
+    /// Undoes one [`Self::attach_open_inode`]. When no open is left, removes the inode from the
+    /// table of open inodes.
+    pub(crate) fn detach_open_inode(&self, inode: &Arc<OpenInode>) {
         let mut inodes = self.shared.inodes();
         let mut state = inode.state();
         state.opens = state.opens.saturating_sub(1);
@@ -286,10 +312,11 @@ impl FileSystem {
     /// Reads up to `len` bytes at `offset`; fewer only at the end of the file.
     pub async fn read(&self, handle: FileHandle, offset: u64, len: u64) -> Result<Bytes> {
         let file = self.file(handle)?;
-        unless_aborted(file.inode.read(&file.detector, offset, len)).await
+        unless_interrupted_before_effect(file.inode.read(&file.detector, offset, len)).await
     }
 
-    /// The open file, if it is open for writing and has no unreported failed write.
+    /// Returns the open file for a write. Fails if the handle is read-only, or if an earlier write
+    /// has failed and no fsync has reported that yet.
     pub(crate) fn file_to_write(&self, handle: FileHandle) -> Result<Arc<OpenFile>> {
         let file = self.file(handle)?;
         if !file.write {
@@ -306,7 +333,7 @@ impl FileSystem {
         handle: FileHandle,
         offset: u64,
         data: &[u8],
-    ) -> Result<Option<Unsent>> {
+    ) -> Result<Option<UnsentSegments>> {
         self.file_to_write(handle)?.inode.try_write(offset, data)
     }
 
@@ -318,14 +345,14 @@ impl FileSystem {
 
     /// Whether the file has a set-user-ID or set-group-ID bit that a write by a process without
     /// CAP_FSETID must remove ([`without_privileges`]).
-    pub fn has_privileges(&self, handle: FileHandle) -> Result<bool> {
+    pub fn has_setid_bits(&self, handle: FileHandle) -> Result<bool> {
         let mode = self.file(handle)?.inode.state().mode();
         Ok(without_privileges(mode) != mode)
     }
 
     /// Removes the set-user-ID and set-group-ID bits from the file of `attr`. Returns the new
     /// attributes.
-    pub async fn end_privileges(&self, attr: Attr) -> Result<Attr> {
+    pub async fn clear_setid_bits(&self, attr: Attr) -> Result<Attr> {
         let mode = without_privileges(attr.mode);
         if mode == attr.mode {
             return Ok(attr);
@@ -333,9 +360,9 @@ impl FileSystem {
         self.setattr(attr.inode, SetAttr { mode: Some(mode), ..SetAttr::default() }).await
     }
 
-    /// Closes a descriptor: waits until everything written is acknowledged and committed, or is in
-    /// the queue. The next open on any client sees it. The handle can still be used (dup'd
-    /// descriptors, mmap).
+    /// Handles the close of a descriptor: waits until all written data is acknowledged and
+    /// committed, or is queued as inline data. The next open on any client sees the data. The
+    /// handle can still be used afterwards (dup'd descriptors, mmap).
     pub async fn flush(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         if !file.write || file.inode.queue_inline_data(false).await.unwrap_or(false) {
@@ -352,18 +379,21 @@ impl FileSystem {
         file.inode.queue_inline_data(false).await?;
         file.inode.sync_inline_data().await?;
         let mut committed = Self::sync_file(&file).await;
-        if committed.is_ok() && file.inode.state().inline_batch.is_some() {
-            // The close of another descriptor may have queued the inline data meanwhile.
+        if committed.is_ok() && file.inode.state().inline_data_batch_number.is_some() {
+            // The close of another descriptor may have queued the file's inline data meanwhile.
+            // That batch must be durable, too, before the fsync returns.
             committed = file.inode.sync_inline_data().await;
         }
-        // An interrupted fsync must not take the failure, because its caller would never see it.
+        // A write error is reported only once per handle. An interrupted fsync must not consume the
+        // error, because its caller would never see it.
         if file.peek_failure().is_err() {
             begin_effect()?;
             file.take_failure()?;
         }
         committed?;
-        // `sync FILE` opens the file for reading. The reply to such an open doesn't say whether the
-        // file is write-through.
+        // `sync FILE` opens the file for reading, and the reply to such an open doesn't say whether
+        // the file is write-through. So the client asks now, or the fsync would return before S3
+        // has the file.
         let must_ask = !file.write && !file.inode.state().is_write_through;
         if must_ask && self.is_write_through(file.inode.id).await? {
             file.inode.state().is_write_through = true;
@@ -384,18 +414,19 @@ impl FileSystem {
     #[boxed]
     async fn sync_file(file: &OpenFile) -> Result<()> {
         file.inode.drain().await;
-        // Even committed data of a job may be lost with its node (R91). So if there is nothing to
-        // commit, a query checks that the file still exists.
+        // A file in a job may be lost with its data node even after a commit (R91). A commit would
+        // report that loss. If there is nothing to commit, a query checks instead that the file
+        // still exists.
         let must_ask = {
             let state = file.inode.state();
-            state.known().in_job && !state.uncommitted()
+            state.last_known_attr().in_job && !state.has_uncommitted_changes()
         };
         file.inode.commit().await?;
         if must_ask {
             file.inode.shared.cluster.query(Query::GetAttr(file.inode.id)).await?;
         }
-        // After a failed write the file is not flushed early, because it would replace a good
-        // object.
+        // After a failed write, the write-through flush to S3 is skipped: the incomplete file would
+        // replace a good object.
         file.peek_failure()?;
         file.inode.flush_if_write_through().await
     }
@@ -406,24 +437,25 @@ impl FileSystem {
         let file = self.shared.files().remove(&handle.0).ok_or(ClientError::BadHandle)?;
         let inode = &file.inode;
         if !inode.queue_inline_data(true).await.unwrap_or(false) && inode.state().can_inline() {
-            // Getting a handle tells the metadata plane that no inline data follows, so that it
-            // flushes the file.
+            // The file's bytes could not be queued as inline data. Opening a handle tells the
+            // metadata plane that no inline data will follow, so that it flushes the file to S3.
             let _ = inode.take_handles(self.shared.cluster.deadline()).await;
         }
         inode.drain().await;
-        if inode.state().end_claim.is_some()
-            && let Err(e) = inode.return_end().await
+        if inode.state().append_claim.is_some()
+            && let Err(e) = inode.return_append_claim().await
         {
             tracing::debug!(inode = inode.id.0, error = %e, "the claim to the file's end ends with the handle");
         }
         let must_flush = file.write && {
             let state = inode.state();
-            state.is_write_through && state.flush_requested_at != Some(state.changes)
+            state.is_write_through && state.committed_changes_at_last_flush != Some(state.changes)
         };
         let stored = if must_flush { Self::sync_file(&file).await } else { Ok(()) };
         let mut committed = Ok(());
-        if self.shared.locks.has_file(inode.id, file.id) {
-            // The next owner of the lock must see what was written under it.
+        if self.shared.locks.has_locks_through_file(inode.id, file.id) {
+            // Commits before the file's locks are released, because the next owner of a lock must
+            // see what was written under that lock.
             committed = inode.commit().await;
             self.release_locks(&file).await;
         }
@@ -432,31 +464,32 @@ impl FileSystem {
             Err(e) => Err(e),
         };
         self.shared.end_phase(&file);
-        self.detach(inode);
-        let made_in = {
+        self.detach_open_inode(inode);
+        let created_in_delegated_dir = {
             let mut state = inode.state();
             let is_done = !state.phases.values().any(Phase::is_local);
-            state.made_in.take_if(|_| is_done)
+            state.created_in_delegated_dir.take_if(|_| is_done)
         };
-        if let Some(dir) = made_in {
+        if let Some(dir) = created_in_delegated_dir {
             self.shared.cluster.queue().core.needs_no_handle(dir, inode.id);
         }
         file.take_failure()?;
         result.and(stored)
     }
 
-    /// Sends the commit that is still due, and releases the file's handle at the metadata plane.
+    /// Commits the file's remaining changes, and then releases the file's handle at the metadata
+    /// plane.
     async fn release_handle(&self, file: &OpenFile) -> Result<()> {
         let (inode, deadline) = (&file.inode, self.shared.cluster.deadline());
         if matches!(inode.state().phases.get(&file.id), Some(Phase::Leased(_))) {
             // An open lease is only for reading, so there is nothing to commit.
             return Ok(());
         }
-        let _guard = lock_until(&inode.committing, deadline).await?;
+        let _guard = lock_until(&inode.commit_lock, deadline).await?;
         let phase = loop {
             inode.commit_locked(deadline).await?;
-            // Commits until no deferred attribute change is left. After the last close no commit
-            // would include it.
+            // The loop commits until no deferred attribute change is left, because no commit
+            // follows after the last close.
             let mut state = inode.state();
             if state.stale || state.set == SetAttr::default() {
                 break state.phases.remove(&file.id);
@@ -477,14 +510,15 @@ impl FileSystem {
         if !file.write {
             return Err(ClientError::BadHandle);
         }
-        // The cached size may be old, so the metadata plane decides. It must know this client's
-        // earlier writes first.
+        // The cached size may be out of date, so the metadata plane decides whether the file must
+        // grow. This client's earlier writes are committed first, so that the metadata plane knows
+        // the true size.
         file.inode.drain().await;
-        if file.inode.state().uncommitted() {
+        if file.inode.state().has_uncommitted_changes() {
             file.inode.commit().await?;
         }
         let extend = Op::Extend { inode: file.inode.id, size: end };
-        let _own = file.inode.own_extension(end);
+        let _own = file.inode.expect_etag_of_extension(end);
         if let (OpReply::Attr(attr), _) = self.shared.cluster.mutate(extend, None).await? {
             file.inode.state().update_attr(&attr);
         }
@@ -492,8 +526,9 @@ impl FileSystem {
     }
 }
 
-/// The error for an open of something that is not a file.
-pub(crate) fn not_a_file(kind: FileKind) -> Option<FsError> {
+/// The error for an attempt to open an inode of this kind. `None` for a regular file, which can be
+/// opened.
+pub(crate) fn error_unless_file(kind: FileKind) -> Option<FsError> {
     match kind {
         FileKind::File => None,
         FileKind::Directory => Some(FsError::IsDirectory),

@@ -10,40 +10,43 @@ use crate::lease::LeasedOpen;
 use crate::open::file::OpenedFile;
 use crate::open::grant::GrantState;
 use crate::open::phase::Phase;
-use crate::open::prefetch::read_ahead;
+use crate::open::prefetch::prefetch_small_files;
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::{FsError, Query, QueryReply};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-/// After so many opens without a read, small files are not prefetched any more. The kernel probably
-/// has their pages.
-const UNREAD_MAX: u32 = 4;
+/// After this many opens in a row without a read, the bytes of small files are no longer
+/// prefetched. The kernel probably serves the reads from its page cache.
+const OPENS_WITHOUT_READ_MAX: u32 = 4;
 
 impl FileSystem {
-    /// Opens a file under a lease. `None`: the file needs a handle.
+    /// Opens a file for reading under an open lease, which needs no entry in the metadata log.
+    /// `None`: that isn't possible, and the caller must open the file with a handle.
     pub(crate) async fn open_under_lease(&self, inode: InodeId) -> Result<Option<OpenedFile>> {
         let cluster = &self.shared.cluster;
         let (session, epoch) = cluster.session.current();
-        // From now on the leader answers for this file, not the delegation: the grant must have the
-        // file's inline data, and the open may find another object.
+        // If the file is in a delegated directory, drops what the delegation knows of the file, so
+        // that the leader is asked from now on. Only the leader's grant has the file's inline data,
+        // and the open may find that the S3 object was replaced.
         cluster.queue().core.forget(inode);
-        let unread = self.shared.unread_opens.fetch_add(1, Relaxed);
+        let unread = self.shared.opens_since_last_read.fetch_add(1, Relaxed);
         let (ticket, ahead) = match cluster.leased.open(inode, cluster.config.compare_age_max) {
             Opening::Cached(leased_open) => return Ok(self.register_leased(*leased_open)),
             Opening::Fetch(ticket, ahead) => (ticket, ahead),
             Opening::NoLease => return Ok(None),
         };
-        let mut fetched = match cluster.query_as(session, Query::Fetch(inode, ahead)).await {
+        let mut fetched = match cluster.query_in_session(session, Query::Fetch(inode, ahead)).await
+        {
             Ok(QueryReply::Fetched(Some(fetched))) => *fetched,
             Ok(_) | Err(ClientError::Fs(FsError::SessionExpired)) => return Ok(None),
             Err(e) => return Err(e),
         };
         let leased_open = cluster.leased.store_fetched(ticket, &mut fetched);
-        if !fetched.ahead.is_empty() && unread < UNREAD_MAX {
+        if !fetched.ahead.is_empty() && unread < OPENS_WITHOUT_READ_MAX {
             fetched.ahead.splice(..0, leased_open.iter().map(|own| own.file.clone()));
-            read_ahead(&self.shared, &fetched.ahead, epoch);
+            prefetch_small_files(&self.shared, &fetched.ahead, epoch);
         }
         Ok(leased_open.and_then(|leased_open| self.register_leased(leased_open)))
     }
@@ -64,7 +67,7 @@ impl FileSystem {
             return Ok(None);
         }
         let asked = cluster.leased.begin_query();
-        match cluster.query_as(session, query.clone()).await? {
+        match cluster.query_in_session(session, query.clone()).await? {
             QueryReply::Fetched(Some(mut fetched)) => {
                 let leased_open = cluster.leased.store_named(asked, dir, name, &mut fetched);
                 Ok(leased_open.and_then(|leased_open| self.register_leased(leased_open)))
@@ -79,12 +82,12 @@ impl FileSystem {
         let (cluster, is_open) = (&self.shared.cluster, self.shared.inode(inode).is_some());
         let bytes = (!is_open)
             .then(|| cluster.leased.small_file_bytes(inode, cluster.config.compare_age_max))??;
-        self.shared.unread_opens.store(0, Relaxed);
+        self.shared.opens_since_last_read.store(0, Relaxed);
         Some(bytes)
     }
 
-    /// Registers an open file for an open lease. `None`: the lease was recalled, or there is a new
-    /// leader.
+    /// Registers an open file that uses an open lease instead of a handle. `None`: the lease was
+    /// recalled meanwhile, or there is a new leader.
     fn register_leased(
         &self,
         LeasedOpen { file, lease, ticket }: LeasedOpen,
@@ -107,12 +110,12 @@ impl FileSystem {
             None if cluster.config.keeps_small_files => cluster.leased.contents.of(&file.attr),
             None => cluster.leased.contents.take(&file.attr),
         };
-        let inode = self.attach(&file.attr, file.attr.lineage);
+        let inode = self.attach_open_inode(&file.attr, file.attr.lineage);
         {
             let mut state = inode.state();
             state.update_attr(&file.attr);
             state.content = content;
-            if state.grant.as_ref().is_none_or(|old| grant.newer_than(old)) {
+            if state.grant.as_ref().is_none_or(|old| grant.is_at_least_as_new_as(old)) {
                 state.grant = Some(Arc::new(grant));
             }
         }
@@ -122,17 +125,18 @@ impl FileSystem {
             Arc::clone(&inode),
             Phase::Leased(open_lease),
         );
-        // The lease is checked only after the file is registered, so that a later recall finds the
-        // file.
+        // The open lease is checked only after the file is registered. So a recall either is seen
+        // by this check, or finds the open file.
         if cluster.session.current().1 == epoch && cluster.leased.may_use(&open_lease, id) {
             return Some(OpenedFile { handle, attr, created: false });
         }
         let file = self.shared.files().remove(&handle.0);
-        // The file may have a handle by now.
+        // Ending the phase releases the open lease, or the handle that a recall may have given the
+        // file meanwhile.
         if let Some(file) = file {
             self.shared.end_phase(&file);
         }
-        self.detach(&inode);
+        self.detach_open_inode(&inode);
         None
     }
 }

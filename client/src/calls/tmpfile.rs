@@ -13,18 +13,18 @@ use ebb_metaplane_protocol::op::{Publish, Replace, Source};
 use ebb_metaplane_protocol::shards::{of_inode, of_place};
 use ebb_metaplane_protocol::{FsError, Op};
 
-/// Limit of copies that are made of a new file whose directory keeps moving to other metadata
-/// shards.
-const COPIES_MAX: usize = 8;
+/// Maximum number of times that a tmpfile is copied to another metadata shard, if its target
+/// directory keeps moving between shards.
+const CROSS_SHARD_COPIES_MAX: usize = 8;
 
-/// How a file that appears in one step is created.
+/// The options for a file that appears complete in one step: mode, owner, and what it may replace.
 #[derive(Clone, Copy, Debug)]
 pub struct NewFile {
     /// Permission bits.
     pub mode: u32,
-    /// User and group.
+    /// The user and group that own the new file.
     pub owner: Owner,
-    /// Which existing file of the same name it may replace.
+    /// Which existing file of the same name the new file may replace.
     pub replace: Replace,
 }
 
@@ -32,10 +32,10 @@ impl FileSystem {
     /// Creates a tmpfile for [`Self::name_file`], and opens it for writing. Until it has a name, no
     /// other client can see it. If the handle is released before that, the file is removed.
     ///
-    /// The file will be named `name` in `dir`, or will be below a directory of that name that is
-    /// created later. This decides its metadata shard.
+    /// `dir` and `name` choose the file's metadata shard. They should be where the file will get
+    /// its name, or the name of a directory that is created later and will contain the file.
     pub async fn begin_file(&self, dir: &Attr, name: &[u8]) -> Result<OpenedFile> {
-        self.reserve(Purpose::of(dir), dir.inode, name).await
+        self.reserve_tmpfile(Purpose::of(dir), dir.inode, name).await
     }
 
     /// Gives a file of [`Self::begin_file`] its name, after everything written is durable. Other
@@ -48,12 +48,12 @@ impl FileSystem {
         name: &[u8],
         new: NewFile,
     ) -> Result<Attr> {
-        self.name_as(handle, parent, name, new, None).await
+        self.name_tmpfile(handle, parent, name, new, None).await
     }
 
     /// Like [`Self::name_file`]. `object` has the etag and the headers of a PUT through the
     /// gateway.
-    pub(crate) async fn name_as(
+    pub(crate) async fn name_tmpfile(
         &self,
         handle: FileHandle,
         parent: InodeId,
@@ -61,22 +61,24 @@ impl FileSystem {
         new: NewFile,
         object: Option<&NewObject>,
     ) -> Result<Attr> {
-        let mut named = self.publish(handle, parent, name, new, object).await;
+        let mut named = self.publish_tmpfile(handle, parent, name, new, object).await;
         let shard = |file| of_inode(file, self.shared.cluster.meta.shards());
         let mut refused = self.inode_of(handle)?;
-        // If the directory has moved to another metadata shard, a copy made there gets the name.
-        for _ in 0..COPIES_MAX {
+        // EXDEV means that the directory is in another metadata shard than the tmpfile. Then the
+        // file is copied to a tmpfile in that shard, and the copy gets the name.
+        for _ in 0..CROSS_SHARD_COPIES_MAX {
             let Err(ClientError::Fs(FsError::CrossDevice)) = named else { break };
-            let copy = self.reserve(Purpose::Bucket, parent, name).await?;
+            let copy = self.reserve_tmpfile(Purpose::Bucket, parent, name).await?;
             let has_moved = shard(copy.attr.inode) != shard(refused);
             refused = copy.attr.inode;
             if has_moved {
                 named = match Box::pin(self.copy_content(handle, copy.handle)).await {
-                    Ok(_) => self.publish(copy.handle, parent, name, new, object).await,
+                    Ok(_) => self.publish_tmpfile(copy.handle, parent, name, new, object).await,
                     Err(e) => Err(e),
                 };
             }
-            // `publish` has committed the copy, or returned the error.
+            // An error of the release can be ignored: either the copy is committed, or `named` has
+            // the error.
             let _ = self.release(copy.handle).await;
             if !has_moved {
                 break;
@@ -85,7 +87,7 @@ impl FileSystem {
         named
     }
 
-    async fn publish(
+    async fn publish_tmpfile(
         &self,
         handle: FileHandle,
         parent: InodeId,
@@ -104,7 +106,7 @@ impl FileSystem {
             Op::Publish(Publish { replace, parent, name, mode, uid, gid, source })
         };
         let deadline = self.shared.cluster.deadline();
-        let one = crate::base::deadline::lock_until(&inode.committing, deadline).await?;
+        let one = crate::base::deadline::lock_until(&inode.commit_lock, deadline).await?;
         {
             let (mut state, now) = (inode.state(), crate::base::now());
             state.set.atime.get_or_insert(TimeChange::At(now));
@@ -113,10 +115,15 @@ impl FileSystem {
         inode.commit_as(&op_of, deadline).await?;
         drop(one);
         inode.flush_if_write_through().await?;
-        Ok(inode.state().effective())
+        Ok(inode.state().effective_attr())
     }
 
-    async fn reserve(&self, purpose: Purpose, dir: InodeId, name: &[u8]) -> Result<OpenedFile> {
+    async fn reserve_tmpfile(
+        &self,
+        purpose: Purpose,
+        dir: InodeId,
+        name: &[u8],
+    ) -> Result<OpenedFile> {
         let cluster = &self.shared.cluster;
         let op = Op::Reserve { purpose, shard: of_place(dir, name, cluster.meta.shards()), dir };
         let flags = OpenFlags { write: true, ..OpenFlags::default() };
@@ -142,6 +149,6 @@ impl FileSystem {
             Ok(attr) => file.attr = attr,
             Err(e) => return self.release(file.handle).await.and(Err(e)),
         }
-        Ok(self.save_file(file))
+        Ok(self.journal_open_file(file))
     }
 }

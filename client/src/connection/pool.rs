@@ -1,4 +1,5 @@
-//! Connections to the data nodes: one per core and lane, with the grants that each has carried.
+//! The pool of connections to the data nodes. There is one connection for each core of a node and
+//! each lane (a class of requests). Each connection remembers which grants were sent on it.
 
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::hash::HashMap;
@@ -8,26 +9,26 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Limit of grants that are remembered as sent on one connection. If a core has dropped a grant, it
-/// asks for it again.
-const PRESENTED_MAX: usize = 8192;
+/// Maximum number of grants that are remembered as sent on one connection. Beyond it the client
+/// forgets them all, and sends each again at its next use.
+const SENT_GRANTS_PER_CONNECTION_MAX: usize = 8192;
 /// Timeout of a connect with its handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Where a core listens.
+/// The host and port on which one core of a data node listens.
 #[derive(Clone, Copy)]
 pub(crate) struct Address<'a> {
     pub(crate) host: &'a str,
     pub(crate) port: u16,
 }
 
-/// A connection to a core, with the grants that it has carried.
+/// A connection to one core of a data node, with the grants that were already sent on it.
 pub(crate) struct Link {
     pub(crate) connection: Connection,
     epoch: u64,
     host: String,
     port: u16,
-    presented: Mutex<HashMap<InodeId, GrantTag>>,
+    sent_grants: Mutex<HashMap<InodeId, GrantTag>>,
 }
 
 fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -35,27 +36,29 @@ fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Link {
-    pub(crate) fn was_presented(&self, inode: InodeId, tag: GrantTag) -> bool {
-        lock(&self.presented).get(&inode) == Some(&tag)
+    pub(crate) fn was_grant_sent(&self, inode: InodeId, tag: GrantTag) -> bool {
+        lock(&self.sent_grants).get(&inode) == Some(&tag)
     }
 
-    /// Records that a grant was sent, or with `None` that the core doesn't have it.
-    pub(crate) fn mark_presented(&self, inode: InodeId, tag: Option<GrantTag>) {
-        let mut presented = lock(&self.presented);
+    /// Records that the grant with `tag` was sent on this connection. With `None`, records that the
+    /// data node's core has no grant for the inode.
+    pub(crate) fn mark_grant_sent(&self, inode: InodeId, tag: Option<GrantTag>) {
+        let mut sent_grants = lock(&self.sent_grants);
         match tag {
             Some(tag) => {
-                if presented.len() >= PRESENTED_MAX {
-                    presented.clear();
+                if sent_grants.len() >= SENT_GRANTS_PER_CONNECTION_MAX {
+                    sent_grants.clear();
                 }
-                presented.insert(inode, tag);
+                sent_grants.insert(inode, tag);
             }
             None => {
-                presented.remove(&inode);
+                sent_grants.remove(&inode);
             }
         }
     }
 
-    /// Sends a grant to the core, and with it a request. Returns both replies.
+    /// Sends a grant to the data node's core, immediately followed by a request that needs the
+    /// grant. Returns the replies to both.
     #[boxed]
     pub(crate) async fn present_and_call(
         &self,
@@ -71,48 +74,51 @@ impl Link {
         self.connection.close();
     }
 
-    /// The error for a request whose reply is no longer awaited. The request may have taken effect.
+    /// The error for a request that the client stops waiting for. The data node may still have
+    /// carried the request out.
     pub(crate) fn abandoned_error(&self) -> RpcError {
         RpcError::Closed { address: self.connection.address().to_owned() }
     }
 }
 
-/// A core and a lane.
-type Key = (CoreRef, u32);
-/// The running attempt to connect, and the number of failures. Callers that wait for an attempt
-/// share its error. If each made its own attempt in turn, they would notice late that the group has
-/// another primary.
-type Slot = Arc<Connecting>;
+/// Identifies a connection in the pool: the data node's core, and the lane (which of the
+/// connections to that core).
+type CoreLane = (CoreRef, u32);
+/// The state of the attempts to connect to one core, shared by all callers. Callers that waited for
+/// an attempt share its error. If each made its own attempt in turn, they would notice late that
+/// the placement group has another primary.
+type SharedConnectAttempt = Arc<ConnectAttempt>;
 
 #[derive(Default)]
-struct Connecting {
-    /// Locked during an attempt. Has the address and the reason of the last failure.
+struct ConnectAttempt {
+    /// The address and the error message of the last failed attempt to connect. The mutex is held
+    /// during an attempt.
     last_failure: tokio::sync::Mutex<Option<(String, String)>>,
-    failures: AtomicU64,
+    failure_count: AtomicU64,
 }
 
 #[derive(Default)]
 struct PoolState {
-    links: HashMap<Key, Arc<Link>>,
-    connecting: HashMap<Key, Slot>,
+    links: HashMap<CoreLane, Arc<Link>>,
+    connect_attempts: HashMap<CoreLane, SharedConnectAttempt>,
 }
 
-/// The open connections.
+/// The client's open connections to data nodes.
 #[derive(Default)]
 pub(crate) struct Pool {
     state: Mutex<PoolState>,
 }
 
 impl Pool {
-    fn live(&self, key: Key, epoch: u64, at: Address<'_>) -> Option<Arc<Link>> {
+    fn live_link(&self, key: CoreLane, epoch: u64, at: Address<'_>) -> Option<Arc<Link>> {
         let state = lock(&self.state);
         let link = state.links.get(&key)?;
         let same = link.epoch == epoch && link.port == at.port && link.host == at.host;
         (same && !link.connection.is_closed()).then(|| Arc::clone(link))
     }
 
-    /// The connection to a core on `lane`. If there is none for this session's epoch, connects with
-    /// `identity`.
+    /// Returns the connection to a data node's core on `lane`. If the session with this `epoch` has
+    /// no such connection yet, connects with `identity`.
     pub(crate) async fn link(
         &self,
         map: &ClusterMap,
@@ -123,17 +129,17 @@ impl Pool {
         identity: impl FnOnce() -> Identity,
     ) -> Result<Arc<Link>, RpcError> {
         let key = (core, lane);
-        if let Some(link) = self.live(key, epoch, at) {
+        if let Some(link) = self.live_link(key, epoch, at) {
             return Ok(link);
         }
-        let slot = Arc::clone(lock(&self.state).connecting.entry(key).or_default());
-        let before = slot.failures.load(Ordering::Acquire);
+        let slot = Arc::clone(lock(&self.state).connect_attempts.entry(key).or_default());
+        let before = slot.failure_count.load(Ordering::Acquire);
         let mut failed = slot.last_failure.lock().await;
-        if let Some(link) = self.live(key, epoch, at) {
+        if let Some(link) = self.live_link(key, epoch, at) {
             return Ok(link);
         }
         let address = format!("{}:{}", at.host, at.port);
-        if slot.failures.load(Ordering::Acquire) != before
+        if slot.failure_count.load(Ordering::Acquire) != before
             && let Some((_, why)) = failed.as_ref().filter(|(at, _)| *at == address)
         {
             return Err(RpcError::Unreachable { address, why: why.clone() });
@@ -141,21 +147,22 @@ impl Pool {
         let connection = Connection::connect(&address, &identity(), CONNECT_TIMEOUT).await;
         let connection = connection.inspect_err(|e| {
             *failed = Some((address.clone(), e.to_string()));
-            slot.failures.fetch_add(1, Ordering::Release);
+            slot.failure_count.fetch_add(1, Ordering::Release);
         })?;
         let link = Arc::new(Link {
             connection,
             epoch,
             host: at.host.to_owned(),
             port: at.port,
-            presented: Mutex::default(),
+            sent_grants: Mutex::default(),
         });
         let mut state = lock(&self.state);
-        // Removes cores that left the map, so that the pool stays as small as the cluster.
+        // Drops closed connections, and those to data nodes that have left the cluster map, so that
+        // the pool doesn't grow without bound.
         state.links.retain(|(core, _), l| {
             !l.connection.is_closed() && map.nodes.iter().any(|n| n.id == core.node)
         });
-        state.connecting.retain(|(core, _), _| map.nodes.iter().any(|n| n.id == core.node));
+        state.connect_attempts.retain(|(core, _), _| map.nodes.iter().any(|n| n.id == core.node));
         if let Some(old) = state.links.insert(key, Arc::clone(&link)) {
             old.close();
         }

@@ -1,7 +1,7 @@
 //! The changes that the holder of a delegation makes without a request. The holder never refuses a
 //! change: if the change might fail, the caller sends it to the leader as a request.
 
-use super::{CachedInode, Delegated, DelegatedDir, KNOWN_MAX, Now, Observer};
+use super::{BUCKET_KNOWLEDGE_TTL, CachedInode, Delegated, DelegatedDir, Now, Observer};
 use ebb_dataplane_protocol::{ContentId, Generation, InlineData, InodeId, Lineage, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange, made_in};
 use ebb_metaplane_protocol::batch::{Act, Change, Stat, origin_on_devices};
@@ -10,44 +10,48 @@ use ebb_metaplane_protocol::query::KnownPart;
 use std::time::Instant;
 
 /// Maximum number of delegated directories.
-const HELD_MAX: usize = 8_192;
+const DELEGATED_DIRS_MAX: usize = 8_192;
 /// Maximum number of names in all delegated directories.
 const NAMES_MAX: usize = 1_000_000;
 /// Maximum number of inodes with cached attributes. At the limit, the attributes of closed files
 /// are dropped.
-const NODES_MAX: usize = 65_536;
-/// Maximum number of open files without a handle in one directory.
-const OPEN_MAX: usize = 64;
-/// Longer targets of symbolic links need a request.
-const TARGET_BYTES_MAX: usize = 1_024;
+const CACHED_INODES_MAX: usize = 65_536;
+/// Maximum number of files in one delegated directory that are open without a handle at the leader.
+const HANDLELESS_FILES_PER_DIR_MAX: usize = 64;
+/// Maximum length of the target of a symbolic link that is created without a request. A link with a
+/// longer target needs a request.
+const SYMLINK_TARGET_BYTES_MAX: usize = 1_024;
 
 /// The result of an attempt to make a change without a request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Decided {
-    /// The change is in the queue. These are the attributes of its inode.
+    /// The change was queued. The value has the attributes of the inode that was created, changed
+    /// or removed.
     Made(Attr),
-    /// Try again when the batch with this number has ended.
+    /// The change can't be queued yet. Try again when the batch with this number has its reply.
     After(u64),
     /// The change needs a request.
     Ask,
 }
 
-/// An inode to make.
+/// The description of an inode that is to be created in a delegated directory.
 #[derive(Clone, Copy, Debug)]
 pub struct New<'a> {
     /// A file, a directory or a symbolic link.
     pub kind: FileKind,
     /// Permission bits.
     pub mode: u32,
-    /// Owner.
+    /// The id of the user who owns the new inode.
     pub uid: u32,
-    /// Group.
+    /// The id of the new inode's group.
     pub gid: u32,
-    /// As in [`Act::Make`].
+    /// The content of a small file, or the target of a symbolic link. `None` for a directory, and
+    /// for a file that gets its content later.
     pub inline_data: Option<&'a [u8]>,
 }
 
-/// Whether this may be a name below the root. S3 keys are UTF-8.
+/// Whether `name` is a valid name for a directory entry. It must be UTF-8, because it becomes part
+/// of an S3 key.
 fn is_name(name: &[u8]) -> bool {
     !matches!(name, b"" | b"." | b"..")
         && name.len() <= NAME_BYTES_MAX
@@ -55,7 +59,8 @@ fn is_name(name: &[u8]) -> bool {
         && str::from_utf8(name).is_ok()
 }
 
-/// The ctime after a change at `at`. It always rises, as in the state machine.
+/// The new ctime of an inode after a change at the time `at`. The result is always later than the
+/// old `ctime`, by the same rule as at the leader.
 fn later(ctime: Time, at: Time) -> Time {
     at.max(Time(ctime.0.saturating_add(1)))
 }
@@ -67,7 +72,9 @@ impl New<'_> {
                 inline_data.is_none_or(|inline_data| inline_data.len() <= InlineData::BYTES_MAX)
             }
             (FileKind::Directory, None) => true,
-            (FileKind::Symlink, Some(to)) => self.kind.may_hold(to) && to.len() <= TARGET_BYTES_MAX,
+            (FileKind::Symlink, Some(to)) => {
+                self.kind.may_hold(to) && to.len() <= SYMLINK_TARGET_BYTES_MAX
+            }
             _ => false,
         }
     }
@@ -99,7 +106,8 @@ impl New<'_> {
 }
 
 impl DelegatedDir {
-    /// Updates the attributes after a change of the names. Returns the new mtime.
+    /// Updates the directory's times and link count after an entry was added or removed. `subdirs`
+    /// is the change in the number of subdirectories. Returns the new mtime.
     fn touch(&mut self, at: Time, subdirs: i32) -> Time {
         let attr = &mut self.attr;
         attr.ctime = later(attr.ctime, at);
@@ -110,7 +118,8 @@ impl DelegatedDir {
 }
 
 impl<O: Observer> Delegated<O> {
-    /// The client's time of day, as far as the leader's clock may show it now.
+    /// The timestamp for a queued change: the client's wall-clock time, clamped to the range that
+    /// the leader's clock can have now.
     fn time(&self, now: Now) -> Time {
         let Some((leader, sent, received)) = self.clock else { return now.day };
         let since = |then| now.instant.saturating_duration_since(then).as_nanos() as i64;
@@ -119,22 +128,25 @@ impl<O: Observer> Delegated<O> {
     }
 
     pub(super) fn has_capacity(&self) -> bool {
-        self.held.len() < HELD_MAX && self.names < NAMES_MAX
+        self.held.len() < DELEGATED_DIRS_MAX && self.names < NAMES_MAX
     }
 
-    /// Why no change can be queued in a directory now. `None`: a change can be queued.
-    fn obstacle(&self, dir: InodeId) -> Option<Decided> {
+    /// Checks whether a change can be queued in `dir` now. If not, returns what the caller must do
+    /// instead: wait, or send a request.
+    fn queueing_obstacle(&self, dir: InodeId) -> Option<Decided> {
         match (self.held.get(&dir), self.wanting) {
             (None | Some(DelegatedDir { is_closing: true, .. }), _) => Some(Decided::Ask),
-            // The reply may bring the directory's listing again, which would lack the change.
+            // A request for delegations is in flight. Its reply may bring this directory's listing
+            // again, which would lack a change that is queued now. So the change waits.
             (_, Some(batch)) => Some(Decided::After(batch)),
             _ => self.queue.is_full().then(|| Decided::After(self.queue.ended() + 1)),
         }
     }
 
     fn queue_change(&mut self, change: Change, now: Instant) {
-        self.removing = matches!(change.act, Act::Remove { .. }).then_some((change.dir, now));
-        // A program that works through a tree comes back to the directories above.
+        self.last_removal = matches!(change.act, Act::Remove { .. }).then_some((change.dir, now));
+        // Marks the delegated ancestors as used, too, so that they aren't returned as idle: a
+        // program that works through a tree comes back to them.
         let mut next = Some(change.dir);
         while let Some(held) = next.and_then(|dir| self.held.get_mut(&dir)) {
             held.used = now;
@@ -144,16 +156,17 @@ impl<O: Observer> Delegated<O> {
         self.push(change);
     }
 
-    /// Makes a file, a directory or a symbolic link.
+    /// Tries to create a file, a directory or a symbolic link in a delegated directory, without a
+    /// request.
     pub fn make(&mut self, dir: InodeId, name: &[u8], new: New<'_>, now: Now) -> Decided {
-        if let Some(obstacle) = self.obstacle(dir) {
-            return obstacle;
+        if let Some(queueing_obstacle) = self.queueing_obstacle(dir) {
+            return queueing_obstacle;
         }
         let (time, has_capacity) = (self.time(now), self.has_capacity());
         let (is_dir, kind) = (new.kind == FileKind::Directory, new.kind);
         let fits = |held: &&mut DelegatedDir| {
             name.len() < held.key_headroom
-                && held.open.len() < OPEN_MAX
+                && held.open.len() < HANDLELESS_FILES_PER_DIR_MAX
                 && !held.names.contains_key(name)
         };
         let is_valid = has_capacity && is_name(name) && new.is_valid();
@@ -173,11 +186,11 @@ impl<O: Observer> Delegated<O> {
         let (attr, at) = (new.attr(inode, &held.attr, time), held.touch(time, is_dir.into()));
         let awaits_inline_data = kind == FileKind::File && new.inline_data.is_none();
         held.names.insert(name.to_vec(), Some(inode));
-        // The leader compares a directory with the bucket whenever a batch creates a name in it.
-        // But a batch doesn't wait for S3. So a create only extends a recent comparison, which a
-        // request has started.
-        if now.instant < held.compared.max(held.looked_up) + KNOWN_MAX {
-            held.compared = held.compared.max(now.instant);
+        // The leader compares a directory with the S3 bucket whenever a batch creates a name in it,
+        // but the batch's reply doesn't wait for that. So a create only prolongs the validity of a
+        // recent comparison; it can't make an old comparison valid again.
+        if now.instant < held.compared_with_bucket_at.max(held.looked_up) + BUCKET_KNOWLEDGE_TTL {
+            held.compared_with_bucket_at = held.compared_with_bucket_at.max(now.instant);
         }
         held.open.extend(awaits_inline_data.then(|| (inode, name.to_vec())));
         if is_dir {
@@ -196,7 +209,7 @@ impl<O: Observer> Delegated<O> {
     }
 
     pub(super) fn add_node(&mut self, node: CachedInode) {
-        if self.nodes.len() >= NODES_MAX {
+        if self.nodes.len() >= CACHED_INODES_MAX {
             self.nodes
                 .retain(|inode, node| node.awaits_inline_data || self.held.contains_key(inode));
         }
@@ -219,7 +232,7 @@ impl<O: Observer> Delegated<O> {
             mtime: set.mtime.map_or(old.mtime, time),
             ctime,
         };
-        self.restat(inode, stat, || None, now)
+        self.queue_stat_change(inode, stat, || None, now)
     }
 
     /// Whether a file was created without inline data, and can still get it.
@@ -227,8 +240,9 @@ impl<O: Observer> Delegated<O> {
         self.nodes.get(&file).is_some_and(|node| node.awaits_inline_data)
     }
 
-    /// Gives a file that [`Self::awaits_inline_data`] its attributes, and its inline data of at
-    /// most [`InlineData::BYTES_MAX`]. If `inline_data` returns `None`, the file goes on waiting.
+    /// Queues the attributes and the content of a new file that [`Self::awaits_inline_data`]. The
+    /// content has at most [`InlineData::BYTES_MAX`] bytes. If `inline_data` returns `None`, only
+    /// the attributes are queued, and the file can still get its content later.
     pub fn fill(
         &mut self,
         file: InodeId,
@@ -238,13 +252,13 @@ impl<O: Observer> Delegated<O> {
     ) -> Decided {
         let stat = Stat { ctime: stat.ctime.min(self.time(now)), ..stat };
         if self.awaits_inline_data(file) {
-            self.restat(file, stat, inline_data, now)
+            self.queue_stat_change(file, stat, inline_data, now)
         } else {
             Decided::Ask
         }
     }
 
-    fn restat(
+    fn queue_stat_change(
         &mut self,
         inode: InodeId,
         stat: Stat,
@@ -252,9 +266,9 @@ impl<O: Observer> Delegated<O> {
         now: Now,
     ) -> Decided {
         let Some(dir) = self.nodes.get(&inode).map(|node| node.dir) else { return Decided::Ask };
-        let own = || self.obstacle(inode).filter(|_| self.holds(inode));
-        if let Some(obstacle) = self.obstacle(dir).or_else(own) {
-            return obstacle;
+        let own = || self.queueing_obstacle(inode).filter(|_| self.holds(inode));
+        if let Some(queueing_obstacle) = self.queueing_obstacle(dir).or_else(own) {
+            return queueing_obstacle;
         }
         let (Some(node), inline_data) = (self.nodes.get_mut(&inode), inline_data()) else {
             return Decided::Ask;
@@ -263,7 +277,8 @@ impl<O: Observer> Delegated<O> {
         (attr.mode, attr.uid, attr.gid) = (stat.mode, stat.uid, stat.gid);
         (attr.atime, attr.mtime, attr.dirty) = (stat.atime, stat.mtime, true);
         attr.is_implied = false;
-        // A program may have read the ctime of a file that it closes without a change.
+        // The ctime stays if a new file is closed empty and unchanged, because a program may have
+        // read that ctime already.
         if inline_data.as_ref().is_none_or(|inline_data| !inline_data.0.is_empty())
             || stat.ctime > attr.ctime
         {
@@ -280,8 +295,9 @@ impl<O: Observer> Delegated<O> {
         Decided::Made(attr)
     }
 
-    /// Removes an empty directory, or with `!is_dir` any other inode. `is_open` says whether this
-    /// client has a file open.
+    /// Tries to remove an entry of a delegated directory without a request: an empty directory if
+    /// `is_dir`, otherwise any other inode. `is_open` says whether this client has an inode open;
+    /// removing an open file needs a request.
     pub fn remove(
         &mut self,
         dir: InodeId,
@@ -290,8 +306,8 @@ impl<O: Observer> Delegated<O> {
         is_open: impl FnOnce(InodeId) -> bool,
         now: Now,
     ) -> Decided {
-        if let Some(obstacle) = self.obstacle(dir) {
-            return obstacle;
+        if let Some(queueing_obstacle) = self.queueing_obstacle(dir) {
+            return queueing_obstacle;
         }
         let may_go = |attr: &&Attr| match attr.kind {
             _ if self.is_delete_denied && !attr.in_job => false,

@@ -1,7 +1,7 @@
 //! Decides when a client asks for a delegation, and when it returns one. Both go through the queue,
 //! so a late reply can't bring back a delegation that has ended.
 
-use super::{CachedInode, Delegated, DelegatedDir, KNOWN_MAX, Observer, ShardState};
+use super::{BUCKET_KNOWLEDGE_TTL, CachedInode, Delegated, DelegatedDir, Observer, ShardState};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
 use ebb_metaplane_protocol::batch::{
@@ -14,30 +14,32 @@ use std::time::{Duration, Instant};
 
 /// A delegation is returned after this time without a change.
 pub const IDLE: Duration = Duration::from_millis(250);
-/// Up to this much waiting for a server, or for the bytes of a new file, doesn't count as idle
-/// time.
+/// Maximum time spent waiting for a server, or for the bytes of a new file, that is not counted as
+/// idle time of a delegation.
 pub const WAIT_MAX: Duration = Duration::from_secs(3);
 /// A client asks for a delegation after this many consecutive changes in a directory, and again
 /// each time their number has doubled.
-const STREAK_MIN: u32 = 4;
-/// From this many consecutive changes on, the client asks at each multiple of this number.
-const STREAK_LONG: u32 = 256;
-/// For each consecutive change, the client accepts this many more names in the directory's listing.
+const CHANGE_STREAK_MIN: u32 = 4;
+/// Once a directory has had this many consecutive changes, the client asks for its delegation again
+/// at each multiple of this number.
+const CHANGE_STREAK_RETRY_STEP: u32 = 256;
+/// For each consecutive change in a directory, the client accepts a delegation whose listing has
+/// this many more names. So a large directory is delegated only after many changes.
 const NAMES_PER_CHANGE: u32 = 64;
-/// Maximum number of directories whose changes are counted.
-const STREAKS_MAX: usize = 4_096;
+/// Maximum number of directories for which consecutive changes are counted.
+const DIRS_WITH_STREAK_MAX: usize = 4_096;
 
 impl DelegatedDir {
     pub(super) fn new(attr: Attr, key_headroom: usize, now: Instant) -> Self {
         Self {
             attr,
-            is_exact: true,
+            is_attr_exact: true,
             names: BTreeMap::new(),
             open: BTreeMap::new(),
             key_headroom,
             listed: now,
-            asked: now,
-            compared: now,
+            listing_requested_at: now,
+            compared_with_bucket_at: now,
             looked_up: now,
             used: now,
             in_kernel: VecDeque::new(),
@@ -70,20 +72,21 @@ impl DelegatedDir {
 }
 
 impl<O: Observer> Delegated<O> {
-    /// Counts a change of names that is about to be made. Returns a batch to wait for, which may
-    /// bring the directory's delegation.
+    /// Counts a change of names in `dir` that is about to be made, and asks for the directory's
+    /// delegation if there were enough changes. Returns the number of the batch to wait for, whose
+    /// reply may bring the delegation.
     pub fn before_change(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
         if self.holds(dir) {
             return self.before_lookup(dir, now);
         }
         // A program that has emptied a delegated directory is likely to continue in its parent.
         let emptied = self
-            .removing
+            .last_removal
             .take_if(|(last, _)| self.held.get(last).is_some_and(|held| held.names.is_empty()));
-        let streak = self.streak(dir).wrapping_add(1).max(emptied.map_or(0, |_| STREAK_MIN));
+        let streak = self.streak(dir).wrapping_add(1).max(emptied.map_or(0, |_| CHANGE_STREAK_MIN));
         self.set_streak(dir, streak, now);
-        let is_due = streak.is_power_of_two() || streak.is_multiple_of(STREAK_LONG);
-        if streak < STREAK_MIN || !is_due || dir == InodeId::ROOT {
+        let is_due = streak.is_power_of_two() || streak.is_multiple_of(CHANGE_STREAK_RETRY_STEP);
+        if streak < CHANGE_STREAK_MIN || !is_due || dir == InodeId::ROOT {
             return None;
         }
         let names_max = streak.saturating_mul(NAMES_PER_CHANGE).min(LISTED_MAX);
@@ -93,38 +96,40 @@ impl<O: Observer> Delegated<O> {
     }
 
     fn streak(&self, dir: InodeId) -> u32 {
-        // The changes in a delegated directory also count for its subdirectories.
-        let inherited = if self.nodes.contains_key(&dir) { STREAK_MIN - 1 } else { 0 };
+        // A subdirectory of a delegated directory starts just below the threshold, so that its
+        // first change asks for its delegation.
+        let inherited = if self.nodes.contains_key(&dir) { CHANGE_STREAK_MIN - 1 } else { 0 };
         self.streaks.get(&dir).map_or(inherited, |(streak, _)| *streak)
     }
 
     fn set_streak(&mut self, dir: InodeId, streak: u32, now: Instant) {
-        if self.streaks.len() >= STREAKS_MAX {
+        if self.streaks.len() >= DIRS_WITH_STREAK_MAX {
             self.streaks.clear();
         }
         self.streaks.insert(dir, (streak, now));
     }
 
-    /// Notes a directory that a request has created. The new directory inherits its parent's count
-    /// of changes.
+    /// Records that `dir` was created in `parent` by a request. The new directory inherits its
+    /// parent's count of consecutive changes, so that it is delegated sooner.
     pub fn made_by_request(&mut self, parent: InodeId, dir: InodeId, now: Instant) {
-        let streak = if self.holds(parent) { STREAK_MIN } else { self.streak(parent) };
-        self.set_streak(dir, streak.min(STREAK_MIN - 1), now);
+        let streak = if self.holds(parent) { CHANGE_STREAK_MIN } else { self.streak(parent) };
+        self.set_streak(dir, streak.min(CHANGE_STREAK_MIN - 1), now);
     }
 
-    /// Must be called before a listing, and before a lookup in a delegated directory. While a
-    /// program is removing a tree, returns a batch to wait for, which asks for the directories that
-    /// the program will need next.
+    /// Asks in advance for the delegations that a recursive removal will need next, if a program is
+    /// removing a tree. Returns the number of the batch to wait for. Must be called before a
+    /// listing, and before a lookup in a delegated directory.
     pub fn before_lookup(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
-        let (last, _) = self.removing.filter(|(_, at)| now < *at + IDLE)?;
+        let (last, _) = self.last_removal.filter(|(_, at)| now < *at + IDLE)?;
         let Some(held) = self.held.get_mut(&dir) else {
             let dirs = self.next_to_remove(dir)?;
             return self.want(Wanted { dirs, is_deep: true, names_max: LISTED_MAX });
         };
-        if last != dir || held.is_closing || now < held.asked + KNOWN_MAX {
+        if last != dir || held.is_closing || now < held.listing_requested_at + BUCKET_KNOWLEDGE_TTL
+        {
             return None;
         }
-        held.asked = now;
+        held.listing_requested_at = now;
         self.want(Wanted { dirs: vec![dir], is_deep: false, names_max: LISTED_MAX })
     }
 
@@ -167,8 +172,8 @@ impl<O: Observer> Delegated<O> {
         self.wanting
     }
 
-    /// Ends the batch that was taken from the queue and first sent at `sent`. If the batch got no
-    /// reply, all delegations end.
+    /// Handles the reply to the batch in flight, which was first sent at `sent`. If `reply` is
+    /// `None`, the batch is lost, and the client gives up all delegations.
     pub fn ended(&mut self, batch: &Batch, reply: Option<Batched>, sent: Instant, now: Instant) {
         self.discount_wait(now);
         self.queue.end();
@@ -231,7 +236,8 @@ impl<O: Observer> Delegated<O> {
         }
         for entry in entries {
             let (attr, known) = (entry.attr, entry.known);
-            // Other clients reach a file through its other names.
+            // A file with several hard links is not cached, because other clients can change it
+            // through its other names.
             let is_covered = attr.nlink == 1 || attr.kind == FileKind::Directory;
             held.names.insert(entry.name, is_covered.then_some(attr.inode));
             if is_covered {
@@ -257,11 +263,12 @@ impl<O: Observer> Delegated<O> {
         Some(held)
     }
 
-    /// Handles the recall of a directory, or of [`ALL`] in a metadata shard. The caller must call
-    /// [`Self::tend`] afterwards.
+    /// Handles the leader's recall of the delegation of `dir`, or with [`ALL`] of all delegations
+    /// in the metadata shard. The caller must call [`Self::tend`] afterwards.
     pub fn recall(&mut self, shard: u8, dir: InodeId) {
         if !self.enter(shard) {
-            // An earlier process may have had delegations there.
+            // This client has no delegations in that metadata shard, but the mount's previous
+            // server process may have had some. All are returned.
             self.push_in(shard, Change::returns(ALL));
         } else if dir == ALL {
             (self.shard_state.may_hold, self.shard_state.is_recalled) = (true, true);
@@ -269,7 +276,9 @@ impl<O: Observer> Delegated<O> {
         } else if let Some(held) = self.held.get_mut(&dir) {
             held.recall();
         } else if self.wanting.is_none() {
-            // If this recall has overtaken the delegation itself, the leader will repeat it.
+            // The client doesn't hold the directory, so it confirms the return at once. While a
+            // request for delegations is in flight, the recall may have overtaken its reply; then
+            // it is ignored, and the leader repeats it.
             self.push(Change::returns(dir));
         }
     }
@@ -279,11 +288,12 @@ impl<O: Observer> Delegated<O> {
         self.held.values().any(|held| held.is_closing)
     }
 
-    /// Returns all delegations, because changes were lost. Only the leader knows what exists.
+    /// Starts to return all delegations, and drops their cached attributes. Queued changes were
+    /// lost, so only the leader knows what exists.
     fn give_up(&mut self) {
         self.recall(self.shard_state.shard, ALL);
         self.nodes.clear();
-        self.held.values_mut().for_each(|held| held.is_exact = false);
+        self.held.values_mut().for_each(|held| held.is_attr_exact = false);
     }
 
     /// Gives back the delegation of a directory that a request is about to remove, provided that
@@ -297,13 +307,14 @@ impl<O: Observer> Delegated<O> {
         }
     }
 
-    /// Whether [`Self::tend`] has work to do, now or later.
+    /// Whether [`Self::tend`] must still be called: the client may have delegations to return, or
+    /// counts of changes to expire.
     pub fn needs_tending(&self) -> bool {
         !self.streaks.is_empty() || self.shard_state.may_hold
     }
 
-    /// If the client is waiting, subtracts the time since the last call from the directories' idle
-    /// times.
+    /// While the client waits for the leader or for a new file's bytes, its delegations must not
+    /// become idle. This subtracts the time since the previous call from their idle times.
     fn discount_wait(&mut self, now: Instant) {
         let Some((worked, accounted)) = &mut self.worked else { return };
         let end = now.min(*worked + WAIT_MAX);
@@ -311,7 +322,7 @@ impl<O: Observer> Delegated<O> {
         let is_asking = self.queue.is_sending() || !self.requests.is_empty();
         if is_asking || self.held.values().any(|held| !held.open.is_empty()) {
             self.held.values_mut().for_each(|held| held.used += waited);
-            self.removing.iter_mut().for_each(|(_, at)| *at += waited);
+            self.last_removal.iter_mut().for_each(|(_, at)| *at += waited);
         }
     }
 
@@ -320,17 +331,17 @@ impl<O: Observer> Delegated<O> {
     /// than [`IDLE`].
     fn end_streaks(&mut self, now: Instant) {
         if !self.requests.is_empty() {
-            self.requested = Some(now);
+            self.request_seen_at = Some(now);
         }
-        let is_waiting = self.requested.is_some_and(|at| now < at + IDLE);
+        let is_waiting = self.request_seen_at.is_some_and(|at| now < at + IDLE);
         let latest = self.streaks.values().map(|(_, last)| *last).max().filter(|_| is_waiting);
         let limit = |last| if Some(last) == latest { WAIT_MAX } else { IDLE };
         self.streaks.retain(|_, (_, last)| now < *last + limit(*last));
     }
 
-    /// Gives back the delegations that are recalled or idle. A directory with open files has to
-    /// wait until these have handles ([`Self::needs_no_handle`]). The result lists each such file
-    /// after its directory.
+    /// Returns the recalled and the idle delegations to the leader. A directory with open files
+    /// must wait until those files have handles ([`Self::needs_no_handle`]). The result lists these
+    /// files, as pairs of directory and file.
     pub fn tend(&mut self, now: Instant) -> Vec<(InodeId, InodeId)> {
         self.discount_wait(now);
         self.end_streaks(now);

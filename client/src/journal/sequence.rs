@@ -1,4 +1,5 @@
-//! Sequence numbers of a session, and the lowest one without a reply (I7).
+//! Allocates the sequence numbers that make a session's requests exactly-once, and tracks the
+//! lowest number without a reply (I7).
 
 use crate::journal::file::{Entry, Journal};
 use crate::journal::saved::{Purpose, Record};
@@ -8,18 +9,18 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Allocates sequence numbers. Clones are cheap, and share the numbers.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Sequencer {
+pub(crate) struct SequenceAllocator {
     state: Arc<Mutex<SequenceState>>,
 }
 
 #[derive(Debug, Default)]
 struct SequenceState {
-    last: u64,
-    open: BTreeSet<u64>,
+    last_allocated: u64,
+    unanswered_numbers: BTreeSet<u64>,
 }
 
-/// A sequence number in use. The ticket is dropped when its request has a reply, or will never be
-/// sent again.
+/// Marks the sequence number of a request as unanswered. Drop the ticket when the request has its
+/// reply, or will never be sent again.
 #[derive(Debug)]
 pub(crate) struct Ticket {
     sequence: u64,
@@ -31,45 +32,54 @@ fn lock(state: &Mutex<SequenceState>) -> MutexGuard<'_, SequenceState> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A number above all that earlier processes on this machine have used for requests, calls or
-/// files: the µs since the machine booted. No client uses more than one number of a kind in a µs.
+/// Returns a number that is higher than any that earlier processes on this machine have used for
+/// requests, calls or files: the µs since the machine booted. That works because no client uses
+/// more than one number of a kind per µs.
 pub fn first_number() -> u64 {
     let since = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME);
     since.map_or(0, |t| std::time::Duration::from(t).as_micros() as u64)
 }
 
-impl Sequencer {
-    /// Returns numbers above `last`.
-    pub(crate) fn after(last: u64) -> Self {
-        Self { state: Arc::new(Mutex::new(SequenceState { last, open: BTreeSet::new() })) }
+impl SequenceAllocator {
+    /// Creates an allocator whose first sequence number is `last_allocated + 1`.
+    pub(crate) fn after(last_allocated: u64) -> Self {
+        Self {
+            state: Arc::new(Mutex::new(SequenceState {
+                last_allocated,
+                unanswered_numbers: BTreeSet::new(),
+            })),
+        }
     }
 
-    /// The next number.
+    /// Allocates the next sequence number, which counts as unanswered until the ticket is dropped.
     pub(crate) fn begin(&self) -> Ticket {
         let mut s = lock(&self.state);
-        s.last += 1;
-        let sequence = s.last;
-        s.open.insert(sequence);
+        s.last_allocated += 1;
+        let sequence = s.last_allocated;
+        s.unanswered_numbers.insert(sequence);
         Ticket { sequence, state: Arc::clone(&self.state), entry: None }
     }
 
-    /// The next number, with a record in the journal.
+    /// Allocates the next sequence number, and records it with its `purpose` in the journal, if
+    /// there is one.
     pub(crate) fn begin_for(&self, purpose: Purpose, journal: Option<&Arc<Journal>>) -> Ticket {
         let mut ticket = self.begin();
         ticket.entry = journal.map(|j| j.add(&Record::Ticket(ticket.sequence(), purpose)));
         ticket
     }
 
-    /// A ticket for a number that an earlier process has used. Call this before the first request.
+    /// Marks a sequence number of the mount's previous server process as unanswered, and returns
+    /// its ticket. Call this before this process sends its first request.
     pub(crate) fn inherit(&self, sequence: Sequence, entry: Option<Entry>) -> Ticket {
-        lock(&self.state).open.insert(sequence.0);
+        lock(&self.state).unanswered_numbers.insert(sequence.0);
         Ticket { sequence: sequence.0, state: Arc::clone(&self.state), entry }
     }
 
-    /// Every request below this number has its reply.
+    /// The lowest sequence number without a reply. Servers may forget their replies to all lower
+    /// numbers.
     pub(crate) fn answered_below(&self) -> Sequence {
         let s = lock(&self.state);
-        Sequence(s.open.first().copied().unwrap_or(s.last + 1))
+        Sequence(s.unanswered_numbers.first().copied().unwrap_or(s.last_allocated + 1))
     }
 }
 
@@ -82,10 +92,10 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        // The record is erased first. As long as the next server could find it, the metadata plane
-        // must keep the reply.
+        // The journal record is erased before the sequence number counts as answered. As long as
+        // the next server process could find the record, the metadata plane must keep the reply.
         self.entry = None;
-        lock(&self.state).open.remove(&self.sequence);
+        lock(&self.state).unanswered_numbers.remove(&self.sequence);
     }
 }
 
@@ -95,7 +105,7 @@ mod tests {
 
     #[test]
     fn the_mark_never_passes_an_unanswered_request() {
-        let s = Sequencer::default();
+        let s = SequenceAllocator::default();
         assert_eq!(s.answered_below(), Sequence(1));
         let (a, b, c) = (s.begin(), s.begin(), s.begin());
         assert_eq!((a.sequence().0, b.sequence().0, c.sequence().0), (1, 2, 3));

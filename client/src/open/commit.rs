@@ -1,10 +1,10 @@
-//! Commits: at fsync and close the client reports its writes to the metadata plane (PROTOCOL §4).
-//! Also truncates.
+//! Commits and truncates of open files. At fsync and close, a *commit* reports the new size and
+//! times of a written file to the metadata plane (PROTOCOL §4).
 
 use crate::Result;
 use crate::base::deadline::lock_until;
 use crate::base::error::ClientError;
-use crate::connection::change::Sending;
+use crate::connection::change::SendOptions;
 use crate::journal::saved::Purpose;
 use crate::journal::sequence::Ticket;
 use crate::open::inode::OpenInode;
@@ -18,14 +18,16 @@ use std::sync::Arc;
 use std::time::Instant;
 
 impl OpenInode {
-    /// The commit that is due, and the number of changes in it. `None` if there is none.
+    /// Builds the commit of the inode's uncommitted changes. Also returns the inode's change count,
+    /// up to which this commit covers. `None`: nothing to commit.
     fn pending_commit(&self) -> Option<(CommitWrite, u64)> {
         self.state().pending_commit()
     }
 
-    /// Sends an operation that commits the first `changes` changes, in the session of `epoch`. The
-    /// ticket must live until the inode's state has the result. If this process dies before that,
-    /// the next server uses the ticket to learn whether the commit was made.
+    /// Sends `op`, which commits the inode's first `changes` changes, in the session of `epoch`.
+    /// The returned ticket (the request's sequence number) must live until the result is stored in
+    /// the inode's state. If this process dies before that, the mount's next server process uses
+    /// the ticket to learn whether the commit was made.
     async fn send_commit(
         &self,
         op: &Op,
@@ -36,32 +38,40 @@ impl OpenInode {
         let (cluster, purpose) =
             (&self.shared.cluster, Purpose::Commit { inode: self.number, changes });
         let mut ticket = cluster.ticket(purpose);
-        let how = Sending { purpose, same_session: Some(epoch), deadline, reason: None };
+        let how =
+            SendOptions { purpose, required_session_epoch: Some(epoch), deadline, reason: None };
         (cluster.send_change(&mut ticket, op, how).await, ticket)
     }
 
     /// Records a successful commit of the first `changes` changes.
-    fn committed(&self, done: &CommitWrite, changes: u64) {
+    fn record_commit(&self, done: &CommitWrite, changes: u64) {
         self.remove_pending(done, changes);
         let mut state = self.state();
         state.committed_changes = state.committed_changes.max(changes);
     }
 
-    /// The object was replaced, so uncommitted changes are lost. Each handle reports that once.
-    fn lost(&self, commit: &CommitWrite) {
+    /// Records that a commit has failed because the file's S3 object was replaced. The uncommitted
+    /// changes are lost, and each handle reports that once.
+    fn record_lost_commit(&self, commit: &CommitWrite) {
         self.mark_stale();
         self.remove_pending(commit, u64::MAX);
-        self.state().fail(ClientError::Stale);
+        self.state().record_write_failure(ClientError::Stale);
     }
 
-    /// Removes the changes in `done` from the pending ones, except values that have changed again
-    /// since. `changes` is the number of changes that `done` included.
+    /// Removes what the commit `done` has included from the inode's uncommitted changes. Values
+    /// that have changed again since stay. `changes` is the inode's change count when the commit
+    /// was built.
     fn remove_pending(&self, done: &CommitWrite, changes: u64) {
         let mut state = self.state();
-        // If a write was acknowledged after this commit began, the last end stays pending. The next
-        // commit needs an end, because that tells readers of the write (R153).
-        let still_pending =
-            state.ends.keys().next_back().copied().filter(|_| state.last_ack > changes);
+        // If a write was acknowledged after this commit began, the newest end offset stays
+        // uncommitted. The next commit must carry an end offset, because only that tells readers
+        // that the bytes have changed (R153).
+        let still_pending = state
+            .ends
+            .keys()
+            .next_back()
+            .copied()
+            .filter(|_| state.last_ack_change_number > changes);
         for (generation, end) in done.ends.iter().filter(|(of, _)| Some(*of) != still_pending) {
             if state.ends.get(generation).is_some_and(|now| now <= end) {
                 state.ends.remove(generation);
@@ -87,30 +97,30 @@ impl OpenInode {
         if state.set.mtime == done.set.mtime {
             state.set.mtime = None;
         }
-        if !state.uncommitted() {
+        if !state.has_uncommitted_changes() {
             state.ctime = None;
         }
         state.is_new = false;
-        state.uncommitted_since = state.uncommitted().then(Instant::now);
+        state.uncommitted_since = state.has_uncommitted_changes().then(Instant::now);
     }
 
-    /// Commits all changes that were recorded before this call: the ends and times of acknowledged
-    /// writes, and deferred attribute changes. Concurrent callers share one commit, if it began
-    /// after the last of them arrived.
+    /// Commits all changes that were recorded before this call: the end offsets and times of
+    /// acknowledged writes, and deferred attribute changes. Concurrent callers share one commit, if
+    /// that commit began after all of them had arrived.
     pub(crate) async fn commit(self: &Arc<Self>) -> Result<()> {
         let wanted = self.state().changes;
         let deadline = self.shared.cluster.deadline();
-        let _guard = lock_until(&self.committing, deadline).await?;
+        let _guard = lock_until(&self.commit_lock, deadline).await?;
         let covered = {
             let state = self.state();
-            // A new file's first commit runs even if it is empty, because it ends the time in which
-            // attribute changes are deferred.
+            // A new file's first commit runs even without changes, because it clears `is_new`.
+            // Otherwise attribute changes would still be deferred after the close.
             !state.is_new && state.committed_changes >= wanted
         };
         if covered { Ok(()) } else { self.commit_locked(deadline).await }
     }
 
-    /// Like [`Self::commit`], for a caller that has locked `committing`.
+    /// Like [`Self::commit`], for a caller that has locked `commit_lock`.
     pub(crate) async fn commit_locked(
         self: &Arc<Self>,
         deadline: ebb_rpc::awake::Instant,
@@ -129,19 +139,19 @@ impl OpenInode {
         let Some((commit, changes)) = self.pending_commit() else {
             let mut state = self.state();
             state.is_new = false;
-            let lost = state.stale && state.uncommitted();
+            let lost = state.stale && state.has_uncommitted_changes();
             return if lost { Err(ClientError::Stale) } else { Ok(()) };
         };
-        // The commit needs an open handle of the session in which it is sent. If the old session
-        // has expired, a new handle is opened first (PROTOCOL §5).
+        // The commit needs a handle that is open in the current session. If the session expires
+        // meanwhile, the next attempt opens a new handle (PROTOCOL §5).
         for _ in 0..3 {
-            let remote = self.live_handle(true, deadline).await.inspect_err(|e| {
+            let remote = self.current_session_handle(true, deadline).await.inspect_err(|e| {
                 if matches!(e, ClientError::Stale) {
-                    self.lost(&commit);
+                    self.record_lost_commit(&commit);
                 }
             })?;
             let op = op_of(commit.clone(), remote.handle);
-            let _own = self.own_commit(&commit);
+            let _own = self.expect_etag_of_commit(&commit);
             let (reply, _ticket) = self.send_commit(&op, changes, remote.epoch, deadline).await;
             match reply {
                 Ok((
@@ -149,20 +159,21 @@ impl OpenInode {
                     _,
                 )) => {
                     self.state().is_write_through |= matches!(reply, OpReply::WriteThrough(_));
-                    // The new attributes are stored before the pending changes are removed. So a
-                    // `stat` in between still sees the changes.
+                    // The reply's attributes are stored before the uncommitted changes are cleared.
+                    // In the other order, a `stat` in between would see neither.
                     self.state().update_attr(attr);
-                    self.committed(&commit, changes);
+                    self.record_commit(&commit, changes);
                     return Ok(());
                 }
                 Ok(_) => return Err(ClientError::Metadata("no attributes in the reply".into())),
                 Err(ClientError::Fs(FsError::SessionExpired)) => {}
-                // This error is about the new name. The file itself is still valid.
+                // For a publish, `NotFound` is about the target name or its directory. The file
+                // itself is still valid, so it is not marked as stale.
                 Err(e @ ClientError::Fs(FsError::NotFound)) if matches!(op, Op::Publish(_)) => {
                     return Err(e);
                 }
                 Err(ClientError::Fs(FsError::Stale | FsError::NotFound)) => {
-                    self.lost(&commit);
+                    self.record_lost_commit(&commit);
                     return Err(ClientError::Stale);
                 }
                 Err(e) => return Err(e),
@@ -178,7 +189,7 @@ impl OpenInode {
             if !state.is_write_through {
                 return Ok(());
             }
-            state.flush_requested_at = Some(state.committed_changes);
+            state.committed_changes_at_last_flush = Some(state.committed_changes);
         }
         self.shared.cluster.store(self.id).await
     }
@@ -190,7 +201,8 @@ impl OpenInode {
     /// the buffered data is sent now, and the close has less to wait for.
     pub(crate) fn defer_attrs(self: &Arc<Self>, set: SetAttr) -> bool {
         let mut state = self.state();
-        // The close of a file that is open under a lease commits nothing.
+        // If the file is open only under leases, no commit follows at the close, so deferred
+        // changes would never be sent.
         if !state.can_defer_attrs() || state.phases.values().all(Phase::is_leased) {
             return false;
         }
@@ -201,7 +213,8 @@ impl OpenInode {
             TimeChange::Now => TimeChange::At(crate::base::now()),
             at => at,
         };
-        // Applied in their order: a mode that is set after the owner stays as it is.
+        // The changes are merged as if applied in order: a later chown clears the set-ID bits of an
+        // earlier deferred mode, but not those of a mode that is set afterwards.
         state.set.mode =
             state.set.mode.map(|mode| set.mode_over(mode, FileKind::File)).or(set.mode);
         state.set.uid = set.uid.or(state.set.uid);
@@ -212,25 +225,25 @@ impl OpenInode {
         state.note_uncommitted();
         state.last_set = state.changes;
         if state.is_new && !state.buffer.is_empty() && !state.can_inline() {
-            state.buffer.make_due();
-            let ready = state.buffer.take_ready();
+            state.buffer.mark_all_due();
+            let ready = state.buffer.take_sendable_segments();
             drop(state);
-            self.send_all(ready);
+            self.send_segments(ready);
         }
         true
     }
 
-    /// Waits for a running commit, which may carry deferred attribute changes. A later change must
-    /// not overtake them.
+    /// Waits for a running commit, which may carry deferred attribute changes. Otherwise a later
+    /// attribute change could overtake them, and be overwritten.
     pub(crate) async fn wait_for_deferred_attrs(&self) -> Result<()> {
-        if self.state().uncommitted() {
-            drop(lock_until(&self.committing, self.shared.cluster.deadline()).await?);
+        if self.state().has_uncommitted_changes() {
+            drop(lock_until(&self.commit_lock, self.shared.cluster.deadline()).await?);
         }
         Ok(())
     }
 
-    /// Truncates or extends the file. Writes of this client wait meanwhile: earlier ones are
-    /// acknowledged first, later ones get the new generation (PROTOCOL §4).
+    /// Truncates or extends the file. This client's writes wait meanwhile: earlier writes are
+    /// acknowledged first, and later writes get the file's new write generation (PROTOCOL §4).
     pub(crate) async fn truncate(self: &Arc<Self>, set: SetAttr) -> Result<()> {
         self.block_writes().await;
         self.drain().await;
@@ -247,7 +260,7 @@ impl OpenInode {
     pub(crate) fn note_truncate(&self, attr: &ebb_metaplane_protocol::Attr) {
         let mut state = self.state();
         state.ends.clear();
-        state.flush_requested_at = None;
+        state.committed_changes_at_last_flush = None;
         // The truncate is later than the uncommitted writes, so its times replace theirs.
         (state.mtime, state.ctime) = (None, None);
         state.set.mtime = None;

@@ -10,11 +10,11 @@ use crate::journal::call::SystemCall;
 use crate::journal::file::{Entry, Journal};
 use crate::journal::saved::{Record, SavedInode};
 use crate::known::contents::Content;
-use crate::open::append::Claim;
+use crate::open::append::AppendClaim;
 use crate::open::buffer::WriteBuffer;
 use crate::open::grant::GrantState;
 use crate::open::phase::Phase;
-use crate::open::readahead::Blocks;
+use crate::open::readahead::ReadaheadBlocks;
 use crate::open::refresh::Refresh;
 use crate::open::shared::Shared;
 use crate::open::writer::WriteShare;
@@ -29,40 +29,42 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Instant;
 use tokio::sync::Notify;
 
-/// A handle at the metadata plane.
+/// The handle under which the metadata plane knows an open file. It is valid only in the session
+/// that opened it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SessionHandle {
     pub(crate) handle: HandleId,
-    /// Epoch of its session.
+    /// The epoch of the client's session in which the handle was opened.
     pub(crate) epoch: u64,
-    /// Whether it was opened for writing.
+    /// Whether the handle was opened for writing.
     pub(crate) write: bool,
 }
 
-/// Limit of [`InodeState::writers`], so that the inode's record fits into a slot of the journal.
-/// The next server repeats the writes of calls that were dropped from the list. That does no harm,
-/// because those writes have fixed offsets. An append is never dropped: the kernel begins no other
-/// write to the file while an append waits for its reply.
-const WRITERS_MAX: usize = 32;
+/// Maximum number of write calls in [`InodeState::writers`], so that the inode's record fits into a
+/// journal slot. After a crash, the mount's next server process repeats the writes that were
+/// dropped from that list. That does no harm, because those writes have fixed offsets. An append is
+/// never dropped: the kernel begins no other write to the file while an append waits for its reply.
+const RECORDED_WRITE_CALLS_MAX: usize = 32;
 
-/// A running or finished readahead of one block.
+/// A shared future for the bytes of one readahead block, which may still be in flight.
 pub(crate) type Fetch = SharedFuture<BoxFuture<'static, Result<Bytes>>>;
 
 /// The state that all open files of one inode share.
 pub(crate) struct OpenInode {
     pub(crate) id: InodeId,
-    /// Identifies this open inode in the journal. A file has several after its object was replaced.
+    /// Identifies this open inode in the journal. The inode number isn't enough: after its S3
+    /// object was replaced, one file can have several open inodes.
     pub(crate) number: u64,
     pub(crate) shared: Arc<Shared>,
     state: Mutex<InodeState>,
     /// Notified when a write was acknowledged or has failed, or a truncate has ended.
     pub(crate) changed: Notify,
-    /// Only one task at a time asks for a grant.
-    pub(crate) granting: tokio::sync::Mutex<()>,
-    /// Only one commit runs at a time.
-    pub(crate) committing: tokio::sync::Mutex<()>,
-    /// A user's part of the write buffer, in which this file's writes count, too. It is set before
-    /// the first write.
+    /// Held while a task asks the leader for a grant, so that only one such request is in flight.
+    pub(crate) grant_lock: tokio::sync::Mutex<()>,
+    /// Held during a commit, so that only one commit of this inode runs at a time.
+    pub(crate) commit_lock: tokio::sync::Mutex<()>,
+    /// The per-user limit on buffered writes that this file's writes also count against, if any.
+    /// Set before the first write.
     pub(crate) share: OnceLock<Arc<WriteShare>>,
 }
 
@@ -70,31 +72,34 @@ pub(crate) struct OpenInode {
 pub(crate) struct InodeState {
     attr: Attr,
     /// When `attr` last came from the metadata plane.
-    pub(crate) attr_at: Instant,
-    /// Another client has changed the attributes since then.
-    pub(crate) attr_is_old: bool,
+    pub(crate) attr_fetched_at: Instant,
+    /// Whether another client has changed the attributes since they were last fetched.
+    pub(crate) is_attr_outdated: bool,
     pub(crate) refresh: Refresh,
     pub(crate) lineage: Lineage,
     /// The cached bytes of a small file, from its last open under a lease.
     pub(crate) content: Option<Content>,
-    /// Epoch of the session in which this client last had locks.
+    /// The epoch of the session in which this client last took a file lock on the inode. If the
+    /// session has changed since, the locks are lost.
     pub(crate) lock_epoch: Option<u64>,
-    /// The phase of each open file, by the file's number.
+    /// For each open file of this inode, by handle number: what keeps it open at the metadata plane
+    /// (a handle, a lease or a delegation).
     pub(crate) phases: BTreeMap<u64, Phase>,
     /// Number of open files.
     pub(crate) opens: usize,
     pub(crate) grant: Option<Arc<GrantState>>,
     /// The file was replaced or removed, or its locks were lost. Calls fail with ESTALE.
     pub(crate) stale: bool,
-    /// The directory in which the file was created without a request. It outlasts
-    /// [`Phase::Queued`], because a later close must tell the delegation that the file needs no
-    /// handle.
-    pub(crate) made_in: Option<InodeId>,
-    /// The number of the batch that has the file's inline data. It outlasts [`Phase::Queued`],
-    /// because an fsync through any handle must report the loss of that batch.
-    pub(crate) inline_batch: Option<u64>,
+    /// The delegated directory in which the file was created without a request. This stays set
+    /// after the file has got a handle, because the close must tell the delegation that it needn't
+    /// wait for the file any more.
+    pub(crate) created_in_delegated_dir: Option<InodeId>,
+    /// The number of the queued batch that carries the file's inline data. This stays set after the
+    /// file has got a handle, because an fsync through any handle must report a loss of that batch.
+    pub(crate) inline_data_batch_number: Option<u64>,
     pub(crate) buffer: WriteBuffer,
-    /// Ends of acknowledged writes that are not committed: per generation, one past the last byte.
+    /// The end offsets of writes that are acknowledged but not committed: for each write generation
+    /// of the file, the highest end offset.
     pub(crate) ends: BTreeMap<Generation, u64>,
     /// Time of the last uncommitted write.
     pub(crate) mtime: Option<Time>,
@@ -104,45 +109,51 @@ pub(crate) struct InodeState {
     pub(crate) set: SetAttr,
     /// When the oldest uncommitted change was made.
     pub(crate) uncommitted_since: Option<Instant>,
-    /// Number of changes so far. Each write, acknowledgement and attribute change counts as one.
+    /// Number of local changes to this open inode so far. Each write, each acknowledgement of a
+    /// write, and each attribute change counts as one.
     pub(crate) changes: u64,
-    /// The number of the last change that was a write.
+    /// The value of `changes` after the last write.
     pub(crate) last_write: u64,
-    /// The number of the last change that was the acknowledgement of a write.
-    pub(crate) last_ack: u64,
-    /// The number of the last change of `set`.
+    /// The value of `changes` after a data node last acknowledged a write.
+    pub(crate) last_ack_change_number: u64,
+    /// The value of `changes` after the last deferred attribute change.
     pub(crate) last_set: u64,
     /// How many of the `changes` are committed. A caller whose changes are among them needs no
     /// commit.
     pub(crate) committed_changes: u64,
-    /// The claim to the end of the file ([`crate::open::append`]).
-    pub(crate) end_claim: Option<Claim>,
-    /// This client has created the file, and not committed it yet. Attribute changes are deferred.
+    /// This client's exclusive right to append to the file, if it has it ([`crate::open::append`]).
+    pub(crate) append_claim: Option<AppendClaim>,
+    /// Whether this client has created the file, and not committed it yet. Meanwhile attribute
+    /// changes are deferred to the first commit.
     pub(crate) is_new: bool,
     /// The error of the last failed background write.
     pub(crate) failure: Option<ClientError>,
     /// Number of failed background writes. Each open file remembers how many it has reported.
     pub(crate) failures: u64,
     /// When a write last failed for lack of space.
-    pub(crate) last_no_space: Option<Instant>,
-    /// A reply has said that the file is write-through (PROTOCOL R109).
+    pub(crate) last_no_space_at: Option<Instant>,
+    /// Whether a reply of the leader has said that the file is write-through: fsync and close must
+    /// wait until S3 has the data (PROTOCOL R109).
     pub(crate) is_write_through: bool,
-    /// The value of `committed_changes` when a write-through flush was last requested. `None` after
-    /// a truncate.
-    pub(crate) flush_requested_at: Option<u64>,
-    /// Set during a truncate. Writes wait.
+    /// The value of `committed_changes` when a flush of this write-through file to S3 was last
+    /// requested. If nothing has changed since, the close needs no flush. `None` after a truncate.
+    pub(crate) committed_changes_at_last_flush: Option<u64>,
+    /// Whether a truncate of this file is running. Writes wait until it has ended.
     pub(crate) is_truncating: bool,
-    /// Readahead data.
-    pub(crate) blocks: Blocks<Fetch>,
-    /// System calls that have written and may have no reply yet: the call, its id, and the offset.
+    /// The blocks that were read ahead, or are being read ahead.
+    pub(crate) blocks: ReadaheadBlocks<Fetch>,
+    /// The write calls whose data is buffered, and whose reply may not have reached the kernel: the
+    /// call, its id, and the file offset. They are journaled, so that a repeated call doesn't write
+    /// twice.
     pub(crate) writers: Vec<(Weak<SystemCall>, u64, u64)>,
-    /// The journal, and the inode's number in it.
+    /// The mount's journal, and the number that identifies this open inode in the journal.
     journal: Option<(Arc<Journal>, u64)>,
     /// The inode's record in the journal, as it was last written.
     pub(crate) saved: Option<(SavedInode, Entry)>,
 }
 
-/// The locked state of an inode. Changes are written to the journal before the lock is released.
+/// The lock guard for an inode's state. If the state was modified, the guard writes it to the
+/// journal before unlocking.
 pub(crate) struct StateGuard<'a> {
     state: MutexGuard<'a, InodeState>,
     is_changed: bool,
@@ -181,8 +192,8 @@ impl OpenInode {
             shared,
             state: Mutex::new(state),
             changed: Notify::new(),
-            granting: tokio::sync::Mutex::default(),
-            committing: tokio::sync::Mutex::default(),
+            grant_lock: tokio::sync::Mutex::default(),
+            commit_lock: tokio::sync::Mutex::default(),
             share: OnceLock::new(),
         }
     }
@@ -197,7 +208,7 @@ impl OpenInode {
     }
 
     /// Drops the readahead data.
-    pub(crate) fn forget_blocks(&self) {
+    pub(crate) fn drop_readahead_blocks(&self) {
         let freed = self.state().blocks.clear();
         self.shared.read_budget.give(freed as usize);
     }
@@ -205,7 +216,7 @@ impl OpenInode {
 
 impl Drop for OpenInode {
     fn drop(&mut self) {
-        self.forget_blocks();
+        self.drop_readahead_blocks();
     }
 }
 
@@ -220,15 +231,15 @@ impl InodeState {
             lineage,
             content: None,
             lock_epoch: None,
-            attr_at: Instant::now(),
-            attr_is_old: false,
+            attr_fetched_at: Instant::now(),
+            is_attr_outdated: false,
             refresh: Refresh::default(),
             phases: BTreeMap::new(),
             opens: 0,
             grant: None,
             stale: false,
-            made_in: None,
-            inline_batch: None,
+            created_in_delegated_dir: None,
+            inline_data_batch_number: None,
             buffer: WriteBuffer::new(segment_bytes, journal.clone()),
             ends: BTreeMap::new(),
             mtime: None,
@@ -237,18 +248,18 @@ impl InodeState {
             uncommitted_since: None,
             changes: 0,
             last_write: 0,
-            last_ack: 0,
+            last_ack_change_number: 0,
             last_set: 0,
             committed_changes: 0,
-            end_claim: None,
+            append_claim: None,
             is_new: false,
             failure: None,
-            last_no_space: None,
+            last_no_space_at: None,
             is_write_through: false,
-            flush_requested_at: None,
+            committed_changes_at_last_flush: None,
             failures: 0,
             is_truncating: false,
-            blocks: Blocks::default(),
+            blocks: ReadaheadBlocks::default(),
             writers: Vec::new(),
             journal,
             saved: None,
@@ -256,7 +267,8 @@ impl InodeState {
         }
     }
 
-    /// Writes the inode's record, if it has changed.
+    /// Writes the inode's state to its journal record, if the state has changed since the last
+    /// write.
     pub(crate) fn save(&mut self) {
         let Some((journal, number)) = &self.journal else { return };
         let now = SavedInode {
@@ -289,54 +301,56 @@ impl InodeState {
         }
     }
 
-    /// Records that the current system call has written at `offset`.
-    pub(crate) fn note_writer(&mut self, offset: u64) {
+    /// Records that the current system call has written its data at `offset`, so that the data
+    /// isn't written twice if the kernel repeats the call after a crash.
+    pub(crate) fn record_writing_call(&mut self, offset: u64) {
         if let Some(call) = self.journal.as_ref().and_then(|_| SystemCall::current()) {
             self.writers.retain(|(call, ..)| call.strong_count() > 0);
-            if self.writers.len() >= WRITERS_MAX {
+            if self.writers.len() >= RECORDED_WRITE_CALLS_MAX {
                 self.writers.remove(0);
             }
             self.writers.push((Arc::downgrade(&call), call.id(), offset));
         }
     }
 
-    /// Takes attributes from the metadata plane, unless they are older than the known ones (replies
-    /// may overtake each other), or belong to another object.
+    /// Stores attributes from the metadata plane. Ignores them if they are older than the stored
+    /// attributes (replies may overtake each other), or if the file's S3 object was replaced.
     pub(crate) fn update_attr(&mut self, attr: &Attr) {
         let rank = |a: &Attr| (a.ctime, a.generation);
         if attr.lineage == self.lineage && rank(attr) >= rank(&self.attr) {
-            self.refresh.see(&self.attr, attr);
+            self.refresh.record_new_attr(&self.attr, attr);
             self.attr = attr.clone();
-            self.attr_at = Instant::now();
-            self.attr_is_old = false;
+            self.attr_fetched_at = Instant::now();
+            self.is_attr_outdated = false;
         }
     }
 
-    /// One past the last byte of this client's uncommitted writes.
-    fn local_end(&self) -> u64 {
+    /// The end offset (exclusive) of this client's uncommitted writes.
+    fn local_end_offset(&self) -> u64 {
         self.ends.values().copied().fold(self.buffer.end(), u64::max)
     }
 
     /// The size, including this client's writes.
     pub(crate) fn size(&self) -> u64 {
-        self.attr.size.max(self.local_end())
+        self.attr.size.max(self.local_end_offset())
     }
 
-    /// The last attributes from the metadata plane, or from the queue.
-    pub(crate) fn known(&self) -> &Attr {
+    /// The attributes as last reported by the metadata plane, or as set by a queued change. They
+    /// lack this client's uncommitted changes.
+    pub(crate) fn last_known_attr(&self) -> &Attr {
         &self.attr
     }
 
-    /// Takes the attributes that result from a queued change. That change includes all uncommitted
-    /// changes, so they are cleared.
+    /// Stores the attributes that result from a queued change. The queued change includes all
+    /// uncommitted changes of the inode, so these are cleared.
     pub(crate) fn queued(&mut self, attr: &Attr) {
-        (self.attr, self.attr_at, self.is_new) = (attr.clone(), Instant::now(), false);
+        (self.attr, self.attr_fetched_at, self.is_new) = (attr.clone(), Instant::now(), false);
         (self.mtime, self.ctime, self.set, self.uncommitted_since) = Default::default();
         self.committed_changes = self.changes;
     }
 
     /// The attributes with this client's uncommitted changes.
-    pub(crate) fn effective(&self) -> Attr {
+    pub(crate) fn effective_attr(&self) -> Attr {
         let mut a = self.attr.clone();
         self.apply_uncommitted(&mut a);
         a
@@ -344,10 +358,11 @@ impl InodeState {
 
     /// Applies the uncommitted changes to attributes from the metadata plane.
     pub(crate) fn apply_uncommitted(&self, a: &mut Attr) {
-        a.size = a.size.max(self.local_end());
+        a.size = a.size.max(self.local_end_offset());
         a.mtime = self.mtime.unwrap_or(a.mtime);
         if let Some(t) = self.ctime {
-            // The metadata plane sets the ctime by the same rule.
+            // The ctime never goes backwards. The metadata plane applies the same rule at the
+            // commit, so `stat` shows the same ctime before and after.
             a.ctime = if t < a.ctime { Time(a.ctime.0.saturating_add(1)) } else { t };
         }
         let at = |c: TimeChange| match c {
@@ -368,13 +383,15 @@ impl InodeState {
     }
 
     /// Whether there is something to commit.
-    pub(crate) fn uncommitted(&self) -> bool {
+    pub(crate) fn has_uncommitted_changes(&self) -> bool {
         !self.ends.is_empty() || self.mtime.is_some() || self.set != SetAttr::default()
     }
 
-    /// The commit that is due, and the number of changes in it. `None` if there is none.
+    /// Builds the commit of the inode's uncommitted changes. Also returns the inode's change count,
+    /// up to which this commit covers. `None`: nothing to commit, or the inode is stale.
     pub(crate) fn pending_commit(&self) -> Option<(CommitWrite, u64)> {
-        // Writes to a stale inode went to another object, and must not size the new one.
+        // A stale inode gets no commit: its writes went to an S3 object that was replaced, and must
+        // not change the size of the new object.
         let pending = || {
             let mut set = self.set;
             if self.ctime != self.mtime {
@@ -390,25 +407,26 @@ impl InodeState {
                 set,
             }
         };
-        (self.uncommitted() && !self.stale).then(|| (pending(), self.changes))
+        (self.has_uncommitted_changes() && !self.stale).then(|| (pending(), self.changes))
     }
 
     /// Whether attribute changes may be deferred to a commit, because this client is writing the
     /// file.
     pub(crate) fn can_defer_attrs(&self) -> bool {
-        !self.stale && (self.is_new || self.uncommitted() || !self.buffer.is_empty())
+        !self.stale && (self.is_new || self.has_uncommitted_changes() || !self.buffer.is_empty())
     }
 
     /// Records a failed background write.
-    pub(crate) fn fail(&mut self, e: ClientError) {
+    pub(crate) fn record_write_failure(&mut self, e: ClientError) {
         self.failures += 1;
         if matches!(e, ClientError::NoSpace(_)) {
-            self.last_no_space = Some(Instant::now());
+            self.last_no_space_at = Some(Instant::now());
         }
         self.failure = Some(e);
     }
 
-    /// Records a write.
+    /// Records that the file was written at the time `at`, which becomes its uncommitted mtime and
+    /// ctime.
     pub(crate) fn note_write(&mut self, at: Time) {
         (self.mtime, self.ctime) = (Some(at), Some(at));
         self.note_uncommitted();
@@ -441,8 +459,8 @@ mod tests {
         state.update_attr(&attr_of(100, 8));
         // The reply to an earlier open arrives only now.
         state.update_attr(&attr_of(0, 7));
-        assert_eq!(state.effective().size, 100);
+        assert_eq!(state.effective_attr().size, 100);
         state.update_attr(&attr_of(50, 9));
-        assert_eq!(state.effective().size, 50, "another client has truncated the file since");
+        assert_eq!(state.effective_attr().size, 50, "another client has truncated the file since");
     }
 }

@@ -6,8 +6,8 @@
 //! configured limit. A seek closes it. Advice from the program overrides the detection.
 //!
 //! [`crate::open::reader`] fetches the window in aligned blocks, and puts them into the inode's
-//! [`Blocks`]. A block leaves when it was read completely, when a write overlaps it, when it is too
-//! old, or when its memory is needed for another read.
+//! [`ReadaheadBlocks`]. A block leaves when it was read completely, when a write overlaps it, when
+//! it is too old, or when its memory is needed for another read.
 
 use bytes::Bytes;
 use ebb_dataplane_protocol::header::{FLAG_RANDOM, FLAG_SEQUENTIAL};
@@ -15,16 +15,16 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Instant;
 
-/// A read this far from the expected offset still counts as sequential. The kernel sends several
-/// reads of a stream at once, and they arrive in any order.
+/// Maximum distance from the expected offset at which a read still counts as sequential. The kernel
+/// sends several reads of a sequential reader at once, and they arrive in any order.
 const REORDER_BYTES_MAX: u64 = 4 << 20;
-/// Sequential bytes before readahead starts.
+/// Number of bytes that must be read sequentially before readahead starts.
 const SEQUENTIAL_BYTES_MIN: u64 = 256 << 10;
 
-/// How a reader will read, if it has given advice.
+/// The access pattern that a reader has announced with [`crate::Advice`], if any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Pattern {
-    /// No advice. The reads show the pattern.
+    /// The reader has given no advice, so the pattern is detected from its reads.
     #[default]
     Unknown,
     Sequential,
@@ -36,31 +36,33 @@ pub(crate) enum Pattern {
     },
 }
 
-/// Tracks one reader of one file.
+/// Detects whether the reads through one open file are sequential, and decides how far to read
+/// ahead.
 #[derive(Debug, Default)]
 pub(crate) struct PatternDetector {
     pattern: Pattern,
-    /// One past the furthest byte read.
+    /// The offset at which the next sequential read is expected: the end offset of the furthest
+    /// read since the last seek.
     next_offset: u64,
     /// Bytes that were read sequentially since the last seek.
     sequential_bytes: u64,
-    /// Bytes to read ahead. 0 while the reads are not sequential.
-    window: u64,
+    /// Number of bytes to fetch beyond the current read. 0 while the reads are not sequential.
+    readahead_bytes: u64,
 }
 
 impl PatternDetector {
-    /// Tracks a reader with this advice. Earlier observations are dropped.
+    /// Creates a detector for a reader that has announced `pattern`.
     pub(crate) fn of(pattern: Pattern) -> Self {
         Self { pattern, ..Self::default() }
     }
 
-    /// Flags for the headers of reads, which tell the nodes of the pattern. 0: the nodes find the
-    /// pattern themselves.
-    pub(crate) fn hint(&self) -> u16 {
+    /// The flags for the header of a read request, which tell the data node whether the reads are
+    /// sequential or random. 0: the node detects the pattern itself.
+    pub(crate) fn read_hint_flags(&self) -> u16 {
         match self.pattern {
             Pattern::Random => FLAG_RANDOM,
             Pattern::Sequential | Pattern::CallerReadsAhead { to_end: true } => FLAG_SEQUENTIAL,
-            Pattern::Unknown if self.window > 0 => FLAG_SEQUENTIAL,
+            Pattern::Unknown if self.readahead_bytes > 0 => FLAG_SEQUENTIAL,
             Pattern::Unknown | Pattern::CallerReadsAhead { to_end: false } => 0,
         }
     }
@@ -84,16 +86,17 @@ impl PatternDetector {
             }
         } else {
             self.sequential_bytes = 0;
-            self.window = 0;
+            self.readahead_bytes = 0;
             self.next_offset = offset + len;
         }
         if self.sequential_bytes < SEQUENTIAL_BYTES_MIN {
             return 0;
         }
         if forward {
-            self.window = (self.window * 2).clamp(2 * block, window_max.max(block));
+            self.readahead_bytes =
+                (self.readahead_bytes * 2).clamp(2 * block, window_max.max(block));
         }
-        self.window
+        self.readahead_bytes
     }
 }
 
@@ -105,28 +108,30 @@ pub(crate) struct Block<F> {
     pub(crate) fetch: F,
     /// Bytes of the block that were not returned to a reader yet.
     unread_bytes: u64,
-    created: Instant,
-    /// The value of [`Blocks::clock`] at the last use.
-    last_used: u64,
+    created_at: Instant,
+    /// The value of the use counter in [`ReadaheadBlocks`] when this block was last used. The block
+    /// with the lowest value is evicted first.
+    last_use_tick: u64,
 }
 
-/// The blocks of one file, by their first byte.
-pub(crate) struct Blocks<F> {
+/// The readahead blocks of one file, keyed by their start offset.
+pub(crate) struct ReadaheadBlocks<F> {
     entries: BTreeMap<u64, Block<F>>,
     /// Counts uses, to find the least recently used block.
-    clock: u64,
+    use_counter: u64,
 }
 
-impl<F> Default for Blocks<F> {
+impl<F> Default for ReadaheadBlocks<F> {
     fn default() -> Self {
-        Self { entries: BTreeMap::new(), clock: 0 }
+        Self { entries: BTreeMap::new(), use_counter: 0 }
     }
 }
 
-impl<F: Clone> Blocks<F> {
-    /// The block that starts at `start`, if it reaches to `end` and is not older than `oldest`. The
-    /// caller will pass `take` bytes of it to its reader. A completely read block is dropped,
-    /// because the kernel's page cache has it. The second value is the number of freed bytes.
+impl<F: Clone> ReadaheadBlocks<F> {
+    /// Returns the readahead block that starts at the offset `start`, if it reaches to the offset
+    /// `end` and was created no earlier than `oldest`. `take` is the number of bytes that the
+    /// caller will pass to its reader. A block that was read completely is dropped, because the
+    /// kernel's page cache has its bytes. The second result is the number of freed bytes.
     pub(crate) fn get(
         &mut self,
         start: u64,
@@ -134,16 +139,16 @@ impl<F: Clone> Blocks<F> {
         take: u64,
         oldest: Option<Instant>,
     ) -> (Option<F>, u64) {
-        self.clock += 1;
-        let clock = self.clock;
+        self.use_counter += 1;
+        let use_counter = self.use_counter;
         let Some(e) = self.entries.get_mut(&start) else { return (None, 0) };
-        if e.range.end < end || oldest.is_some_and(|oldest| e.created < oldest) {
-            return (None, self.forget(start));
+        if e.range.end < end || oldest.is_some_and(|oldest| e.created_at < oldest) {
+            return (None, self.remove_block(start));
         }
-        e.last_used = clock;
+        e.last_use_tick = use_counter;
         e.unread_bytes = e.unread_bytes.saturating_sub(take);
         let fetch = e.fetch.clone();
-        let freed = if e.unread_bytes == 0 { self.forget(start) } else { 0 };
+        let freed = if e.unread_bytes == 0 { self.remove_block(start) } else { 0 };
         (Some(fetch), freed)
     }
 
@@ -152,14 +157,16 @@ impl<F: Clone> Blocks<F> {
     }
 
     pub(crate) fn insert(&mut self, range: Range<u64>, fetch: F, now: Instant) {
-        self.clock += 1;
+        self.use_counter += 1;
         let unread_bytes = range.end - range.start;
-        let last_used = self.clock;
-        self.entries
-            .insert(range.start, Block { range, fetch, unread_bytes, created: now, last_used });
+        let last_use_tick = self.use_counter;
+        self.entries.insert(
+            range.start,
+            Block { range, fetch, unread_bytes, created_at: now, last_use_tick },
+        );
     }
 
-    fn forget(&mut self, start: u64) -> u64 {
+    fn remove_block(&mut self, start: u64) -> u64 {
         self.entries.remove(&start).map_or(0, |e| e.range.end - e.range.start)
     }
 
@@ -171,7 +178,7 @@ impl<F: Clone> Blocks<F> {
             .filter(|(_, e)| e.range.end > start)
             .map(|(s, _)| *s)
             .collect();
-        hit.into_iter().map(|s| self.forget(s)).sum()
+        hit.into_iter().map(|s| self.remove_block(s)).sum()
     }
 
     /// Drops all blocks. Returns the freed bytes.
@@ -183,20 +190,22 @@ impl<F: Clone> Blocks<F> {
 
     /// Drops the block that was unused for the longest time. Returns the freed bytes, 0 if none.
     pub(crate) fn evict_one(&mut self) -> u64 {
-        let oldest = self.entries.iter().min_by_key(|(_, e)| e.last_used).map(|(s, _)| *s);
-        oldest.map_or(0, |s| self.forget(s))
+        let oldest = self.entries.iter().min_by_key(|(_, e)| e.last_use_tick).map(|(s, _)| *s);
+        oldest.map_or(0, |s| self.remove_block(s))
     }
 
-    /// Drops blocks older than `limit`. Returns the freed bytes.
+    /// Drops the readahead blocks that were created before `limit`. Returns the number of freed
+    /// bytes.
     pub(crate) fn expire(&mut self, limit: Instant) -> u64 {
         let old: Vec<u64> =
-            self.entries.iter().filter(|(_, e)| e.created < limit).map(|(s, _)| *s).collect();
-        old.into_iter().map(|s| self.forget(s)).sum()
+            self.entries.iter().filter(|(_, e)| e.created_at < limit).map(|(s, _)| *s).collect();
+        old.into_iter().map(|s| self.remove_block(s)).sum()
     }
 }
 
-/// Copies buffered ranges over `base`, which starts at byte `start` of the file.
-pub(crate) fn lay_over(base: Bytes, start: u64, overlay: &[(u64, Bytes)]) -> Bytes {
+/// Copies this client's buffered writes (`overlay`) over the bytes that were read from a data node
+/// (`base`, which begins at the file offset `start`).
+pub(crate) fn apply_buffered_writes(base: Bytes, start: u64, overlay: &[(u64, Bytes)]) -> Bytes {
     if overlay.is_empty() {
         return base;
     }
@@ -240,19 +249,19 @@ mod tests {
         let mut d = PatternDetector::of(Pattern::Sequential);
         for at in [900 * MIB, 0, 77] {
             assert_eq!(d.observe(at, 4096, MIB, 8 * MIB), 8 * MIB);
-            assert_eq!(d.hint(), FLAG_SEQUENTIAL);
+            assert_eq!(d.read_hint_flags(), FLAG_SEQUENTIAL);
         }
         let mut d = PatternDetector::of(Pattern::Random);
         for at in 0..100 {
             assert_eq!(d.observe(at * MIB, MIB, MIB, 8 * MIB), 0);
-            assert_eq!(d.hint(), FLAG_RANDOM);
+            assert_eq!(d.read_hint_flags(), FLAG_RANDOM);
         }
         let mut d = PatternDetector::default();
-        assert_eq!((d.observe(0, 4096, MIB, 8 * MIB), d.hint()), (0, 0));
+        assert_eq!((d.observe(0, 4096, MIB, 8 * MIB), d.read_hint_flags()), (0, 0));
         d.observe(4096, MIB, MIB, 8 * MIB);
-        assert_eq!(d.hint(), FLAG_SEQUENTIAL, "its reads are sequential");
+        assert_eq!(d.read_hint_flags(), FLAG_SEQUENTIAL, "its reads are sequential");
         d.observe(700 * MIB, 4096, MIB, 8 * MIB);
-        assert_eq!(d.hint(), 0);
+        assert_eq!(d.read_hint_flags(), 0);
     }
 
     #[test]
@@ -271,7 +280,7 @@ mod tests {
     fn written_blocks_are_forgotten_and_bytes_are_counted() {
         for seed in 0..100 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let mut blocks: Blocks<u64> = Blocks::default();
+            let mut blocks: ReadaheadBlocks<u64> = ReadaheadBlocks::default();
             let mut held = 0;
             for _ in 0..200 {
                 let start = rng.random_range(0..32) * MIB;

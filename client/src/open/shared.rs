@@ -1,15 +1,16 @@
-//! The tables of open files, their budgets, and the background work on them.
+//! The state that all calls of a file system share: the tables of open files and inodes, the memory
+//! limits, and the periodic maintenance task.
 
 use crate::Result;
-use crate::base::budget::Budget;
-use crate::base::config::READ_AGE_MAX;
+use crate::base::budget::MemoryBudget;
+use crate::base::config::READAHEAD_AGE_MAX;
 use crate::base::error::ClientError;
 use crate::connection::cluster::{self};
-use crate::known::leased::{OpenFiles, Why};
+use crate::known::leased::{InvalidationCause, OpenFiles};
 use crate::open::file::{FileHandle, OpenFile};
 use crate::open::inode::{OpenInode, SessionHandle};
 use crate::open::owners::Locks;
-use crate::open::refresh::Refreshes;
+use crate::open::refresh::RefreshShared;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_metaplane_protocol::attr::Attr;
@@ -23,11 +24,11 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-/// Limit of ranges that one file system fetches into the nodes' caches at the same time. Advice for
-/// further ranges is ignored.
-const RANGES_MAX: usize = 64;
+/// Maximum number of byte ranges that are prefetched into the data nodes' caches at the same time.
+/// Further `WillNeed` advice is ignored.
+const CONCURRENT_PREFETCH_RANGES_MAX: usize = 64;
 /// Interval of the background work, such as the check of buffers for old data.
-pub(crate) const TICK: Duration = Duration::from_millis(250);
+pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
 
 fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
     m.lock().unwrap_or_else(PoisonError::into_inner)
@@ -37,65 +38,71 @@ fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(crate) struct Shared {
     pub(crate) cluster: Arc<cluster::Shared>,
     pub(crate) runtime: Handle,
-    pub(crate) write_budget: Budget,
-    pub(crate) read_budget: Budget,
-    /// Limits the ranges that are fetched because of advice ([`crate::Advice`]).
-    pub(crate) advices: Arc<Semaphore>,
-    /// Data writes in flight.
+    pub(crate) write_budget: MemoryBudget,
+    pub(crate) read_budget: MemoryBudget,
+    /// Limits the number of byte ranges that are prefetched at the same time because of
+    /// [`crate::Advice::WillNeed`].
+    pub(crate) prefetch_permits: Arc<Semaphore>,
+    /// Limits the number of write requests in flight to data nodes.
     pub(crate) window: Semaphore,
     inodes: Mutex<HashMap<InodeId, Arc<OpenInode>>>,
     files: Mutex<HashMap<u64, Arc<OpenFile>>>,
     /// The next number for an open file or an open inode.
     next_number: AtomicU64,
-    /// Files with lower numbers were opened by earlier processes.
+    /// The first handle number of this process. Files with lower numbers were opened by earlier
+    /// server processes of the mount.
     pub(crate) first_number: u64,
-    /// Closed handles that the metadata plane doesn't know of yet. They are sent at each tick, or
-    /// when there are many.
+    /// Handles that were closed here, but not yet released at the metadata plane. The maintenance
+    /// task sends them in one request; they are sent earlier if there are many.
     pending_releases: Mutex<Vec<SessionHandle>>,
-    /// Opens for reading since the last read.
-    pub(crate) unread_opens: AtomicU32,
+    /// Number of opens for reading since the last read. If it is high, the kernel serves the reads
+    /// from its page cache, and prefetching is useless.
+    pub(crate) opens_since_last_read: AtomicU32,
     pub(crate) locks: Locks,
-    pub(crate) refreshes: Refreshes,
-    /// A lock for each file, so that only one task at a time claims or returns its end.
-    end_claim_locks: Mutex<HashMap<InodeId, Arc<tokio::sync::Mutex<()>>>>,
-    /// When this client last removed a name. Link counts from before that time may be wrong.
-    last_name_removal: Mutex<Option<Instant>>,
+    pub(crate) refreshes: RefreshShared,
+    /// One mutex for each file, so that only one task at a time acquires or returns the right to
+    /// append to that file.
+    append_claim_locks: Mutex<HashMap<InodeId, Arc<tokio::sync::Mutex<()>>>>,
+    /// When this client last removed or replaced a name. Link counts that were fetched before that
+    /// time may be too high.
+    last_name_removed_at: Mutex<Option<Instant>>,
 }
 
-pub(crate) fn no_attr() -> ClientError {
+pub(crate) fn missing_attr_error() -> ClientError {
     ClientError::Metadata("no attributes in the reply".into())
 }
 
 impl Shared {
-    /// Starts the background work on the current runtime.
+    /// Creates the shared state of a file system, and starts its maintenance task on the current
+    /// runtime.
     pub(crate) fn new(cluster: &Arc<cluster::Shared>) -> Arc<Self> {
         let config = &cluster.config;
         let first_number = crate::journal::sequence::first_number() << 1;
         let shared = Arc::new(Self {
             runtime: Handle::current(),
-            write_budget: Budget::new(config.write_buffer_bytes),
-            read_budget: Budget::new(config.read_cache_bytes),
-            advices: Arc::new(Semaphore::new(RANGES_MAX)),
+            write_budget: MemoryBudget::new(config.write_buffer_bytes),
+            read_budget: MemoryBudget::new(config.read_cache_bytes),
+            prefetch_permits: Arc::new(Semaphore::new(CONCURRENT_PREFETCH_RANGES_MAX)),
             window: Semaphore::new(config.write_window.max(1)),
             inodes: Mutex::default(),
             files: Mutex::default(),
             next_number: AtomicU64::new(first_number),
             first_number,
             pending_releases: Mutex::default(),
-            unread_opens: AtomicU32::new(0),
+            opens_since_last_read: AtomicU32::new(0),
             locks: Locks::default(),
-            refreshes: Refreshes::default(),
-            end_claim_locks: Mutex::default(),
-            last_name_removal: Mutex::default(),
+            refreshes: RefreshShared::default(),
+            append_claim_locks: Mutex::default(),
+            last_name_removed_at: Mutex::default(),
             cluster: Arc::clone(cluster),
         });
         tokio::spawn(run_maintenance(Arc::downgrade(&shared)));
         let files = Arc::downgrade(&shared);
-        cluster.leased.on_forget(Box::new(move |inodes, why| {
+        cluster.leased.on_invalidation(Box::new(move |inodes, why| {
             let shared = files.upgrade()?;
-            if why == Why::Others {
+            if why == InvalidationCause::Others {
                 for open in inodes.iter().filter_map(|inode| shared.inode(*inode)) {
-                    open.state().attr_is_old = true;
+                    open.state().is_attr_outdated = true;
                 }
             }
             None
@@ -104,13 +111,14 @@ impl Shared {
         shared
     }
 
-    /// An even number that no earlier process has used.
-    pub(crate) fn new_number(&self) -> u64 {
+    /// Allocates a number for an open file or an open inode, which no earlier server process has
+    /// used. The number is even, because a handle's lowest bit marks a writer.
+    pub(crate) fn next_open_number(&self) -> u64 {
         self.next_number.fetch_add(2, Ordering::Relaxed)
     }
 
     pub(crate) fn new_file(&self, write: bool) -> FileHandle {
-        FileHandle(self.new_number() | u64::from(write))
+        FileHandle(self.next_open_number() | u64::from(write))
     }
 
     pub(crate) fn inodes(&self) -> MutexGuard<'_, HashMap<InodeId, Arc<OpenInode>>> {
@@ -125,15 +133,17 @@ impl Shared {
         self.inodes().get(&id).cloned()
     }
 
-    /// The lock under which the end of a file is claimed or returned.
-    pub(crate) fn end_claim_lock(&self, id: InodeId) -> Arc<tokio::sync::Mutex<()>> {
-        let mut end_claim_locks = lock(&self.end_claim_locks);
+    /// The mutex that a task holds while it acquires or returns the right to append to the file
+    /// `id`.
+    pub(crate) fn append_claim_lock(&self, id: InodeId) -> Arc<tokio::sync::Mutex<()>> {
+        let mut append_claim_locks = lock(&self.append_claim_locks);
         // Removes locks that no task uses.
-        end_claim_locks.retain(|other, mutex| *other == id || Arc::strong_count(mutex) > 1);
-        Arc::clone(end_claim_locks.entry(id).or_default())
+        append_claim_locks.retain(|other, mutex| *other == id || Arc::strong_count(mutex) > 1);
+        Arc::clone(append_claim_locks.entry(id).or_default())
     }
 
-    /// Records new attributes of an open file, and returns them with its uncommitted changes.
+    /// If the file is open, stores `attr` in its open inode, and returns the attributes with this
+    /// client's uncommitted changes applied. Otherwise returns `attr` unchanged.
     pub(crate) fn merge_attr(&self, attr: Attr) -> Attr {
         match self.inode(attr.inode) {
             None => attr,
@@ -143,38 +153,38 @@ impl Shared {
                     return attr;
                 }
                 state.update_attr(&attr);
-                state.effective()
+                state.effective_attr()
             }
         }
     }
 
-    pub(crate) async fn attr_query(&self, query: Query) -> Result<Attr> {
+    pub(crate) async fn query_attr(&self, query: Query) -> Result<Attr> {
         match self.cluster.query(query).await? {
             QueryReply::Attr(attr) => Ok(self.merge_attr(attr)),
-            _ => Err(no_attr()),
+            _ => Err(missing_attr_error()),
         }
     }
 
     pub(crate) async fn getattr(&self, inode: InodeId) -> Result<Attr> {
-        self.attr_query(Query::GetAttr(inode)).await
+        self.query_attr(Query::GetAttr(inode)).await
     }
 
     /// Whether this client has removed no name since `seen`.
     pub(crate) fn no_name_removed_since(&self, seen: Instant) -> bool {
-        lock(&self.last_name_removal).is_none_or(|went| went < seen)
+        lock(&self.last_name_removed_at).is_none_or(|went| went < seen)
     }
 
     /// Records that a name was removed or replaced, or may have been.
     pub(crate) fn note_name_removed(&self) {
-        *lock(&self.last_name_removal) = Some(Instant::now());
+        *lock(&self.last_name_removed_at) = Some(Instant::now());
     }
 
     /// Sends an operation whose reply has the attributes of an inode.
-    pub(crate) async fn attr_op(&self, op: Op) -> Result<Attr> {
+    pub(crate) async fn mutate_for_attr(&self, op: Op) -> Result<Attr> {
         match self.cluster.mutate(op, None).await?.0 {
             OpReply::Attr(attr) => Ok(self.merge_attr(attr)),
             OpReply::WriteThrough(attr) => self.cluster.store(attr.inode).await.map(|()| attr),
-            _ => Err(no_attr()),
+            _ => Err(missing_attr_error()),
         }
     }
 
@@ -188,14 +198,15 @@ impl Shared {
         for inode in open {
             let ready = {
                 let mut state = inode.state();
-                state.buffer.make_due();
-                state.buffer.take_ready()
+                state.buffer.mark_all_due();
+                state.buffer.take_sendable_segments()
             };
-            inode.send_all(ready);
+            inode.send_segments(ready);
         }
     }
 
-    /// Queues the release of a closed handle that has nothing to commit.
+    /// Queues a closed handle for release at the metadata plane, in a later request with others.
+    /// The handle must have nothing left to commit.
     pub(crate) fn queue_release(self: &Arc<Self>, remote: SessionHandle) {
         let many = {
             let mut pending_releases = lock(&self.pending_releases);
@@ -229,9 +240,10 @@ impl Shared {
     }
 }
 
-/// Sends and commits old changes, drops old readahead data, and refreshes open files.
+/// The file system's periodic task. It sends and commits writes that were buffered for too long,
+/// drops old readahead data, and checks open files for changes by other clients.
 async fn run_maintenance(shared: Weak<Shared>) {
-    let mut ticks = tokio::time::interval(TICK);
+    let mut ticks = tokio::time::interval(MAINTENANCE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
@@ -246,24 +258,27 @@ async fn run_maintenance(shared: Weak<Shared>) {
                 None => (false, Vec::new()),
                 Some(limit) => {
                     let mut state = inode.state();
-                    let due = state.buffer.make_due_if_older(limit);
-                    let ready = if due { state.buffer.take_ready() } else { Vec::new() };
+                    let due = state.buffer.mark_all_due_if_older(limit);
+                    let ready =
+                        if due { state.buffer.take_sendable_segments() } else { Vec::new() };
                     (state.uncommitted_since.is_some_and(|since| since <= limit), ready)
                 }
             };
-            inode.send_all(ready);
-            shared.return_end_if_due(&inode, TICK);
-            if let Some(limit) = Instant::now().checked_sub(READ_AGE_MAX) {
+            inode.send_segments(ready);
+            shared.return_append_claim_if_due(&inode, MAINTENANCE_INTERVAL);
+            if let Some(limit) = Instant::now().checked_sub(READAHEAD_AGE_MAX) {
                 inode.state().content.take_if(|content| content.since < limit);
                 let freed = inode.state().blocks.expire(limit);
                 shared.read_budget.give(freed as usize);
             }
-            // A running commit includes these changes. A failed one is repeated next time.
-            if commit_due && inode.committing.try_lock().is_ok() {
+            // If a commit is running, none is started: that commit includes the old changes. If it
+            // fails, the next tick tries again.
+            if commit_due && inode.commit_lock.try_lock().is_ok() {
                 let inode = Arc::clone(&inode);
                 tokio::spawn(async move {
-                    // Readers on other clients learn only of the writes that a commit includes.
-                    let _ = tokio::time::timeout(TICK, inode.drain()).await;
+                    // Waits briefly for buffered writes, so that the commit includes them. Readers
+                    // on other clients learn only of committed writes.
+                    let _ = tokio::time::timeout(MAINTENANCE_INTERVAL, inode.drain()).await;
                     if let Err(e) = inode.commit().await {
                         tracing::warn!(inode = inode.id.0, error = %e, "commit failed");
                     }

@@ -1,11 +1,12 @@
-//! Writes: into the buffer, and from there to the nodes in the background.
+//! The write path: copies writes into the inode's buffer, and sends them to the data nodes in the
+//! background.
 
 use crate::Result;
 use crate::base::begin::begin;
-use crate::base::budget::Budget;
+use crate::base::budget::MemoryBudget;
 use crate::base::config::Config;
 use crate::base::error::ClientError;
-use crate::journal::call::{begin_effect, replayed_write_offset, unless_aborted};
+use crate::journal::call::{begin_effect, replayed_write_offset, unless_interrupted_before_effect};
 use crate::open::buffer::SegmentId;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::transfer;
@@ -16,59 +17,62 @@ use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::Semaphore;
 
-/// The writing thread sends segments up to this size itself. Larger ones get a task.
-const SEND_HERE_MAX: usize = 64 << 10;
+/// Maximum size of a segment that the writing thread begins to send itself. For a larger segment a
+/// task is spawned.
+const SEND_WITHOUT_TASK_BYTES_MAX: usize = 64 << 10;
 
-/// Segments to be sent.
-pub(crate) type Ready = Vec<(u64, Bytes)>;
+/// Segments of the write buffer that are ready to be sent, as pairs of file offset and data.
+pub(crate) type SendableSegments = Vec<(u64, Bytes)>;
 
-/// The part of a client's write buffer and of its writes in flight that the files of one user may
-/// take. The limit protects other users, because a user can make their own writes wait for a grant
-/// indefinitely (R126).
+/// A per-user limit on a client's write buffer and on its writes in flight. It protects other users
+/// of the same client, because a user can make their own writes wait for a grant indefinitely
+/// (R126).
 #[derive(Debug)]
 pub struct WriteShare {
-    bytes: Budget,
+    bytes: MemoryBudget,
     window: Semaphore,
 }
 
 impl WriteShare {
-    /// A share of three quarters of the limits in `config`.
+    /// Creates a per-user limit of three quarters of the write buffer and of the writes in flight
+    /// that `config` allows.
     pub fn of(config: &Config) -> Self {
         let part = |all: usize| (all - all / 4).max(1);
         let window = Semaphore::new(part(config.write_window));
-        Self { bytes: Budget::new(part(config.write_buffer_bytes)), window }
+        Self { bytes: MemoryBudget::new(part(config.write_buffer_bytes)), window }
     }
 }
 
-/// Segments that a write made ready. Dropping this sends them, so the writer's reply can go first.
+/// The buffered segments that a write has made ready for sending. They are sent when this value is
+/// dropped, so the caller can reply to the writing program first.
 #[must_use]
-pub struct Unsent {
+pub struct UnsentSegments {
     inode: Arc<OpenInode>,
-    ready: Ready,
+    ready: SendableSegments,
 }
 
-impl std::fmt::Debug for Unsent {
+impl std::fmt::Debug for UnsentSegments {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Unsent").field("segments", &self.ready.len()).finish_non_exhaustive()
     }
 }
 
-impl Unsent {
-    pub(crate) fn new(inode: &Arc<OpenInode>, ready: Ready) -> Self {
+impl UnsentSegments {
+    pub(crate) fn new(inode: &Arc<OpenInode>, ready: SendableSegments) -> Self {
         Self { inode: Arc::clone(inode), ready }
     }
 }
 
-impl Drop for Unsent {
+impl Drop for UnsentSegments {
     fn drop(&mut self) {
         let ready = std::mem::take(&mut self.ready);
-        self.inode.send_all(ready);
+        self.inode.send_segments(ready);
     }
 }
 
 impl OpenInode {
-    /// Reserves space in the write buffer, and in the user's share of it. `false`: one of them is
-    /// full.
+    /// Reserves `bytes` in the client's write buffer, and in the user's share of that buffer.
+    /// Returns `false`, and reserves nothing, if either is full.
     pub(crate) fn try_reserve_buffer(&self, bytes: usize) -> bool {
         let own = self.share.get().map(|share| &share.bytes);
         if !own.is_none_or(|own| own.try_take(bytes)) {
@@ -84,11 +88,13 @@ impl OpenInode {
     /// Waits for space in the write buffer, and reserves it.
     pub(crate) async fn reserve_buffer(&self, bytes: usize) -> Result<()> {
         let own = self.share.get().map(|share| &share.bytes);
-        // Nothing is reserved during the wait, because the caller may be interrupted.
+        // No space is reserved during the wait, so that an interrupted caller leaks no reservation.
         while !self.try_reserve_buffer(bytes) {
             for budget in own.into_iter().chain([&self.shared.write_budget]) {
-                unless_aborted(budget.wait_for(bytes, || self.shared.send_all_buffers()).map(Ok))
-                    .await?;
+                unless_interrupted_before_effect(
+                    budget.wait_for(bytes, || self.shared.send_all_buffers()).map(Ok),
+                )
+                .await?;
             }
         }
         Ok(())
@@ -101,10 +107,14 @@ impl OpenInode {
 
     /// Copies a write into the buffer if there is space and no truncate runs. Never blocks, so a
     /// FUSE thread may call it and reply at once. `Ok(None)`: use [`Self::write`].
-    pub(crate) fn try_write(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<Option<Unsent>> {
-        check_end(offset, data.len())?;
+    pub(crate) fn try_write(
+        self: &Arc<Self>,
+        offset: u64,
+        data: &[u8],
+    ) -> Result<Option<UnsentSegments>> {
+        check_end_offset(offset, data.len())?;
         if replayed_write_offset().is_some() {
-            return Ok(Some(Unsent::new(self, Ready::new())));
+            return Ok(Some(UnsentSegments::new(self, SendableSegments::new())));
         }
         let mut state = self.state();
         if state.stale {
@@ -114,16 +124,17 @@ impl OpenInode {
             return Ok(None);
         }
         let ready = self.buffer_write(&mut state, offset, data)?;
-        Ok(Some(Unsent::new(self, ready)))
+        Ok(Some(UnsentSegments::new(self, ready)))
     }
 
     /// Copies a write into the buffer. Waits for space, and for a running truncate.
     pub(crate) async fn write(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<()> {
-        check_end(offset, data.len())?;
+        check_end_offset(offset, data.len())?;
         if replayed_write_offset().is_some() {
             return Ok(());
         }
-        // In pieces, so that a write can be larger than the buffer.
+        // The data is buffered in pieces of one segment, so that a write can be larger than the
+        // whole buffer.
         for (i, piece) in data.chunks(self.shared.cluster.config.segment_bytes.max(1)).enumerate() {
             let at = offset + (i * self.shared.cluster.config.segment_bytes.max(1)) as u64;
             self.write_piece(at, piece).await?;
@@ -147,7 +158,7 @@ impl OpenInode {
                 if !state.is_truncating {
                     let ready = self.buffer_write(&mut state, offset, data)?;
                     drop(state);
-                    self.send_all(ready);
+                    self.send_segments(ready);
                     return Ok(());
                 }
             }
@@ -155,33 +166,34 @@ impl OpenInode {
         }
     }
 
-    /// Copies a write for which the budget was already taken. Returns the segments to send now.
+    /// Copies a write into the buffer. The caller must have reserved `data.len()` bytes of buffer
+    /// space. Returns the segments to send now.
     pub(crate) fn buffer_write(
         &self,
         state: &mut InodeState,
         offset: u64,
         data: &[u8],
-    ) -> Result<Ready> {
+    ) -> Result<SendableSegments> {
         begin_effect().inspect_err(|_| self.release_buffer(data.len()))?;
-        state.note_writer(offset);
+        state.record_writing_call(offset);
         let grown = state.buffer.write(offset, data, Instant::now());
         state.note_write(crate::base::now());
-        // A write after utimes replaces the time that was set.
+        // A write sets the mtime to now, so it cancels a deferred mtime from an earlier utimes.
         state.set.mtime = None;
         if state.is_new {
             state.buffer.send_first_write_early();
         }
         self.release_buffer(data.len() - grown);
-        Ok(state.buffer.take_ready())
+        Ok(state.buffer.take_sendable_segments())
     }
 
-    /// Sends segments from the buffer. The caller must not hold the state's lock, because replies
-    /// need it.
-    pub(crate) fn send_all(self: &Arc<Self>, ready: Ready) {
+    /// Starts to send the `ready` segments to the data nodes. The caller must not hold the lock on
+    /// the inode's state, because the sending takes that lock.
+    pub(crate) fn send_segments(self: &Arc<Self>, ready: SendableSegments) {
         for (start, data) in ready {
             let len = data.len();
             let sending = Arc::clone(self).send(start, data);
-            if len <= SEND_HERE_MAX {
+            if len <= SEND_WITHOUT_TASK_BYTES_MAX {
                 begin(&self.shared.runtime, sending);
             } else {
                 self.shared.runtime.spawn(sending);
@@ -192,7 +204,8 @@ impl OpenInode {
     async fn send(self: Arc<Self>, start: u64, data: Bytes) {
         let end = start + data.len() as u64;
         let (result, ticket) = {
-            // The semaphores are never closed, so this can't fail.
+            // The results can be ignored: `acquire` fails only on a closed semaphore, and these are
+            // never closed.
             let _own = match self.share.get() {
                 Some(share) => Some(share.window.acquire().await),
                 None => None,
@@ -203,26 +216,28 @@ impl OpenInode {
         };
         let (completed, freed, ready) = {
             let mut state = self.state();
-            // Readahead data lacks these bytes, and from now on the buffer doesn't add them.
+            // Drops the readahead blocks of this range. They may predate the write, and from now on
+            // reads no longer get the written bytes from the buffer.
             let freed = state.blocks.invalidate(start, end);
             match result {
                 Ok(generation) => {
                     let known = state.ends.entry(generation).or_default();
                     *known = end.max(*known);
                     state.note_uncommitted();
-                    state.last_ack = state.changes;
+                    state.last_ack_change_number = state.changes;
                 }
                 Err(e) => {
                     tracing::error!(inode = self.id.0, start, end, error = %e, "a write has failed");
-                    state.fail(e);
+                    state.record_write_failure(e);
                 }
             }
-            // The result must be in the journal before the segment leaves it.
+            // The write's end offset or failure must be in the journal before the segment is erased
+            // from it. Otherwise a crash in between would lose the write unnoticed.
             state.save();
-            (state.buffer.complete(start), freed, state.buffer.take_ready())
+            (state.buffer.complete_segment(start), freed, state.buffer.take_sendable_segments())
         };
         drop(ticket);
-        self.send_all(ready);
+        self.send_segments(ready);
         self.release_buffer(completed);
         self.shared.read_budget.give(freed as usize);
         self.changed.notify_waiters();
@@ -232,14 +247,14 @@ impl OpenInode {
     pub(crate) async fn drain(self: &Arc<Self>) {
         let (mark, ready): (SegmentId, _) = {
             let mut state = self.state();
-            (state.buffer.make_due(), state.buffer.take_ready())
+            (state.buffer.mark_all_due(), state.buffer.take_sendable_segments())
         };
-        self.send_all(ready);
+        self.send_segments(ready);
         loop {
             let changed = self.changed.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if !self.state().buffer.pending_upto(mark) {
+            if !self.state().buffer.has_segments_up_to(mark) {
                 return;
             }
             changed.await;
@@ -248,7 +263,7 @@ impl OpenInode {
 }
 
 /// Refuses a write beyond the largest possible file.
-pub(crate) fn check_end(offset: u64, len: usize) -> Result<()> {
+pub(crate) fn check_end_offset(offset: u64, len: usize) -> Result<()> {
     match offset.checked_add(len as u64) {
         Some(end) if end <= FILE_BYTES_MAX => Ok(()),
         _ => Err(ClientError::TooLarge),

@@ -4,7 +4,7 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::advise::Advice;
-use crate::calls::files::not_a_file;
+use crate::calls::files::error_unless_file;
 use crate::calls::fs::FileSystem;
 use crate::open::file::{FileHandle, OpenFlags, OpenedFile, Owner};
 use bytes::Bytes;
@@ -15,19 +15,21 @@ use ebb_metaplane_protocol::{FsError, Query, QueryReply};
 use futures::stream::{StreamExt, TryStreamExt};
 use std::ops::Range;
 
-/// Limit of symbolic links in one path.
-const LINKS_MAX: usize = 40;
-/// Entries per request.
-const PAGE: u32 = 1000;
-/// Names that are removed at a time.
-const REMOVED_AT_ONCE: usize = 16;
-/// Attempts to open a path whose file is replaced again and again.
-const ATTEMPTS: usize = 10;
+/// Maximum number of symbolic links that are followed in one path.
+const SYMLINKS_PER_PATH_MAX: usize = 40;
+/// Number of directory entries that one listing request asks for.
+const DIR_ENTRIES_PER_REQUEST: u32 = 1000;
+/// Maximum number of unlink requests in flight during a recursive removal.
+const CONCURRENT_UNLINKS_MAX: usize = 16;
+/// Maximum number of attempts to open a path, if its file is replaced between each look-up and
+/// open.
+const OPEN_ATTEMPTS_MAX: usize = 10;
 
 /// An entry that [`FileSystem::walk`] visits.
 #[derive(Clone, Debug)]
 pub struct WalkEntry {
-    /// Path from the root of the walk, components joined by `/`; empty for the root itself.
+    /// The entry's path relative to the directory at which the traversal began, with `/` between
+    /// components. Empty for that directory itself.
     pub path: Vec<u8>,
     /// The entry's attributes.
     pub attr: Attr,
@@ -54,8 +56,9 @@ pub fn components(path: &[u8]) -> Result<Vec<Vec<u8>>> {
     Ok(out)
 }
 
-/// `None` if another client has removed the name, or the directory.
-fn unless_removed<T>(result: Result<T>) -> Result<Option<T>> {
+/// Turns the error `NotFound` into `Ok(None)`, for steps where another client may have removed the
+/// name or its directory first.
+fn none_if_not_found<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(ClientError::Fs(FsError::NotFound)) => Ok(None),
         result => result.map(Some),
@@ -63,19 +66,22 @@ fn unless_removed<T>(result: Result<T>) -> Result<Option<T>> {
 }
 
 impl FileSystem {
-    /// Passes on the result of a call on names in `dirs`. If one of these directories was removed,
-    /// turns ESTALE into ENOENT, as Linux does.
-    pub async fn in_dirs<T>(&self, dirs: &[InodeId], result: Result<T>) -> Result<T> {
+    /// Returns `result`, the result of a call on names in the directories `dirs`. If the call
+    /// failed with ESTALE because one of those directories was removed, returns ENOENT instead, as
+    /// Linux does.
+    pub async fn enoent_if_dir_removed<T>(&self, dirs: &[InodeId], result: Result<T>) -> Result<T> {
         if result.as_ref().is_err_and(|e| e.errno() == nix::libc::ESTALE) {
             for dir in dirs.iter().filter(|dir| self.shared.cluster.synthetic_path(**dir).is_none())
             {
-                // The cache is bypassed, because the removal may still be waiting for this client's
-                // lease.
+                // Asks the leader, not the cache: the directory's removal may still be waiting for
+                // the recall of this client's lease, and the cache would show the directory as
+                // existing.
                 let cluster = &self.shared.cluster;
-                let found =
-                    cluster.query_as(cluster.session.current().0, Query::GetAttr(*dir)).await;
+                let found = cluster
+                    .query_in_session(cluster.session.current().0, Query::GetAttr(*dir))
+                    .await;
                 if let Err(ClientError::Fs(FsError::Stale)) = found
-                    && self.is_in_reach(*dir, VolumeId::NONE).await?
+                    && self.is_stale_due_to_removal(*dir, VolumeId::NONE).await?
                 {
                     return Err(FsError::NotFound.into());
                 }
@@ -84,13 +90,14 @@ impl FileSystem {
         result
     }
 
-    /// Whether ESTALE for an inode means that it was removed. `false`: the inode number is from
-    /// before an `ebb down`, or the token has lost the volume, so the file may still exist.
-    /// [`VolumeId::NONE`] stands for an unknown volume. Takes up to two requests.
+    /// Whether an ESTALE for `inode` means that the inode was removed. `false`: the file may still
+    /// exist, because the inode number is from before an `ebb down`, or because the token has lost
+    /// access to `volume`. Pass [`VolumeId::NONE`] if the volume is unknown. Sends up to two
+    /// requests.
     #[async_recursion::async_recursion]
-    pub async fn is_in_reach(&self, inode: InodeId, volume: VolumeId) -> Result<bool> {
+    pub async fn is_stale_due_to_removal(&self, inode: InodeId, volume: VolumeId) -> Result<bool> {
         // The leader is asked, because the cached map and rights may be out of date.
-        let ask = |query| self.shared.cluster.query_as(SessionId(0), query);
+        let ask = |query| self.shared.cluster.query_in_session(SessionId(0), query);
         if self.shared.cluster.synthetic.is_some()
             && volume != VolumeId::NONE
             && let QueryReply::Rights(rights) = ask(Query::Rights(None)).await?
@@ -113,11 +120,12 @@ impl FileSystem {
         if path.is_empty() {
             return self.getattr(InodeId::ROOT).await;
         }
-        // One look-up per name, so that each is cached.
+        // Each component is looked up separately, so that each directory entry is cached for later
+        // paths.
         let mut attr: Option<Attr> = None;
         for name in &path {
             let at = attr.map_or(InodeId::ROOT, |dir| dir.inode);
-            attr = Some(self.in_dirs(&[at], self.lookup(at, name).await).await?);
+            attr = Some(self.enoent_if_dir_removed(&[at], self.lookup(at, name).await).await?);
         }
         attr.ok_or_else(|| FsError::NotFound.into())
     }
@@ -126,7 +134,8 @@ impl FileSystem {
     pub async fn resolve_following(&self, path: &[u8]) -> Result<Attr> {
         let mut todo = components(path)?;
         let mut links = 0;
-        // Most paths have no links.
+        // Fast path: most paths have no symbolic links, so the path is first resolved without
+        // following any.
         match self.resolve_components(todo.clone()).await {
             Ok(attr) if attr.kind != FileKind::Symlink => return Ok(attr),
             Err(ClientError::Fs(FsError::NotDirectory)) | Ok(_) => {}
@@ -135,10 +144,12 @@ impl FileSystem {
         'again: loop {
             let mut at = self.getattr(InodeId::ROOT).await?;
             for i in 0..todo.len() {
-                at = self.in_dirs(&[at.inode], self.lookup(at.inode, &todo[i]).await).await?;
+                at = self
+                    .enoent_if_dir_removed(&[at.inode], self.lookup(at.inode, &todo[i]).await)
+                    .await?;
                 if at.kind == FileKind::Symlink {
                     links += 1;
-                    if links > LINKS_MAX {
+                    if links > SYMLINKS_PER_PATH_MAX {
                         return Err(ClientError::Loop);
                     }
                     let target = self.readlink(at.inode).await?;
@@ -182,32 +193,35 @@ impl FileSystem {
     /// The inode at a path, if the cache has all names on the way.
     fn cached_inode(&self, path: &[Vec<u8>]) -> Option<InodeId> {
         let cluster = &self.shared.cluster;
-        let top = cluster.synthetic.as_ref().and_then(|synthetic| synthetic.volume_root_on(path));
+        let top =
+            cluster.synthetic.as_ref().and_then(|synthetic| synthetic.cached_volume_root(path));
         let (from, depth) = top.unwrap_or((InodeId::ROOT, 0));
         cluster.leased.inode_at(from, &path[depth..])
     }
 
-    /// Opens a file for reading. If another file gets its name between the look-up and the open,
-    /// that one is opened.
+    /// Opens the file at `path` for reading. If the file is replaced between the look-up and the
+    /// open, the new file is opened.
     pub async fn open_path(&self, path: &[u8]) -> Result<OpenedFile> {
         if self.cached_inode(&components(path)?).is_none() {
             let (dir, name) = self.resolve_parent(path).await?;
             let leased_open = Box::pin(self.open_name_under_lease(dir.inode, &name)).await;
-            if let Some(file) = self.in_dirs(&[dir.inode], leased_open).await? {
+            if let Some(file) = self.enoent_if_dir_removed(&[dir.inode], leased_open).await? {
                 return Ok(file);
             }
         }
         let mut attempt = 1;
         loop {
             match self.open_inode(&self.resolve_following(path).await?).await {
-                Err(e) if e.errno() == nix::libc::ESTALE && attempt < ATTEMPTS => attempt += 1,
+                Err(e) if e.errno() == nix::libc::ESTALE && attempt < OPEN_ATTEMPTS_MAX => {
+                    attempt += 1
+                }
                 result => return result,
             }
         }
     }
 
     async fn open_inode(&self, attr: &Attr) -> Result<OpenedFile> {
-        match not_a_file(attr.kind) {
+        match error_unless_file(attr.kind) {
             Some(e) => Err(e.into()),
             None => self.open(attr.inode, OpenFlags::default()).await,
         }
@@ -218,13 +232,14 @@ impl FileSystem {
         if let Some(bytes) =
             self.cached_inode(&components(path)?).and_then(|i| self.cached_bytes(i))
         {
-            // A loop of such reads must not starve the tasks that answer recalls.
+            // Yields to the runtime now and then. A loop of cached reads never waits, and would
+            // starve the tasks that answer the leader's recalls.
             tokio::task::consume_budget().await;
             return Ok(bytes);
         }
         match self.read_opened(self.open_path(path).await?).await {
-            // Another tool has replaced the file, or it was lost with its node. A second open by
-            // path finds the new file, or fails.
+            // Another S3 tool has replaced the file, or the file was lost with its data node. A
+            // second open by path finds the new file, or fails.
             Err(ClientError::Stale) => self.read_opened(self.open_path(path).await?).await,
             result => result,
         }
@@ -271,7 +286,8 @@ impl FileSystem {
         let block = self.shared.cluster.config.read_block_bytes;
         let (mut at, end) = (range.start, range.end);
         while at < end {
-            // A read within one readahead block copies nothing.
+            // Each piece ends at the boundary of a readahead block, because a read within one block
+            // needs no copy.
             let piece = self.read(handle, at, (block - at % block).min(end - at)).await?;
             if piece.is_empty() {
                 break;
@@ -279,7 +295,8 @@ impl FileSystem {
             take(&piece);
             at += piece.len() as u64;
             if at < end {
-                // Yields, because no read waits if readahead is faster than `take`.
+                // Yields to other tasks. If readahead is faster than `take`, no read ever waits,
+                // and this loop would block the thread.
                 tokio::task::yield_now().await;
             }
         }
@@ -309,7 +326,7 @@ impl FileSystem {
         let mut all: Vec<DirEntry> = Vec::new();
         loop {
             let after = all.last().map_or(Vec::new(), |e| e.name.clone());
-            let (page, end) = self.readdir(dir, &after, PAGE).await?;
+            let (page, end) = self.readdir(dir, &after, DIR_ENTRIES_PER_REQUEST).await?;
             let empty = page.is_empty();
             all.extend(page);
             if end || empty {
@@ -321,18 +338,22 @@ impl FileSystem {
     /// Removes an entry of a directory, with everything below it. Other clients may remove the
     /// same tree at the same time.
     pub async fn remove_tree(&self, parent: InodeId, name: &[u8]) -> Result<()> {
-        let attr = self.in_dirs(&[parent], self.lookup(parent, name).await).await?;
+        let attr = self.enoent_if_dir_removed(&[parent], self.lookup(parent, name).await).await?;
         if attr.kind != FileKind::Directory {
-            return self.in_dirs(&[parent], self.unlink(parent, name).await).await;
+            return self.enoent_if_dir_removed(&[parent], self.unlink(parent, name).await).await;
         }
-        // The deepest entries first, without recursion, and a directory when it is empty.
+        // Walks the tree depth first, with a stack instead of recursion. A directory is removed
+        // once its listing is empty.
         let mut stack = vec![(parent, name.to_vec(), attr.inode)];
         while let Some((parent, name, dir)) = stack.last().cloned() {
-            let listed = self.in_dirs(&[dir], self.read_names(dir, b"", 256).await).await;
-            let (page, _) = unless_removed(listed)?.unwrap_or_default();
+            let listed =
+                self.enoent_if_dir_removed(&[dir], self.read_names(dir, b"", 256).await).await;
+            let (page, _) = none_if_not_found(listed)?.unwrap_or_default();
             if page.is_empty() {
-                let removed = self.in_dirs(&[parent], self.rmdir(parent, &name).await).await;
-                if unless_removed(removed)?.is_none() && !self.is_in_reach(dir, attr.volume).await?
+                let removed =
+                    self.enoent_if_dir_removed(&[parent], self.rmdir(parent, &name).await).await;
+                if none_if_not_found(removed)?.is_none()
+                    && !self.is_stale_due_to_removal(dir, attr.volume).await?
                 {
                     return Err(FsError::Stale.into());
                 }
@@ -341,11 +362,12 @@ impl FileSystem {
             }
             let (dirs, files): (Vec<_>, Vec<_>) =
                 page.into_iter().partition(|entry| entry.attr.kind == FileKind::Directory);
-            // Collected: with a closure in it, rustc does not see that the future is `Send`.
+            // The futures are collected into a `Vec` first. If the stream held the closure, rustc
+            // could not prove that this function's future is `Send`.
             let removed: Vec<_> =
                 files.iter().map(|entry| self.unlink_if_there(dir, &entry.name)).collect();
             futures::stream::iter(removed)
-                .buffer_unordered(REMOVED_AT_ONCE)
+                .buffer_unordered(CONCURRENT_UNLINKS_MAX)
                 .try_collect::<()>()
                 .await?;
             stack.extend(dirs.into_iter().next().map(|e| (dir, e.name, e.attr.inode)));
@@ -354,7 +376,8 @@ impl FileSystem {
     }
 
     async fn unlink_if_there(&self, dir: InodeId, name: &[u8]) -> Result<()> {
-        unless_removed(self.in_dirs(&[dir], self.unlink(dir, name).await).await).map(drop)
+        none_if_not_found(self.enoent_if_dir_removed(&[dir], self.unlink(dir, name).await).await)
+            .map(drop)
     }
 
     /// Visits a subtree: each directory before its entries, names in order. Memory is limited to
@@ -371,14 +394,14 @@ impl FileSystem {
         if !is_dir {
             return Ok(());
         }
-        struct Level {
+        struct WalkLevel {
             inode: InodeId,
             path: Vec<u8>,
             page: std::vec::IntoIter<DirEntry>,
             last: Vec<u8>,
             end: bool,
         }
-        let level = |inode, path| Level {
+        let level = |inode, path| WalkLevel {
             inode,
             path,
             page: Vec::new().into_iter(),
@@ -392,7 +415,8 @@ impl FileSystem {
                     stack.pop();
                     continue;
                 }
-                let (page, end) = self.readdir(top.inode, &top.last, PAGE).await?;
+                let (page, end) =
+                    self.readdir(top.inode, &top.last, DIR_ENTRIES_PER_REQUEST).await?;
                 top.end = end || page.is_empty();
                 if let Some(last) = page.last() {
                     top.last.clone_from(&last.name);

@@ -35,44 +35,49 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-/// The environment variable with a process's role.
-const ROLE: &str = "EBB_MOUNT_ROLE";
+/// The environment variable that tells a process of `ebb mount` whether it is the supervisor or the
+/// server.
+const ROLE_ENV_VAR: &str = "EBB_MOUNT_ROLE";
 /// The environment variable that lets the allocator use huge pages.
-const HUGE_PAGES: &str = "MIMALLOC_ALLOW_THP";
-/// The role of a supervisor that a server has started, after the first one died.
+const HUGE_PAGES_ENV_VAR: &str = "MIMALLOC_ALLOW_THP";
+/// The value of the role variable for a supervisor that the server process has started, because the
+/// first supervisor died.
 const RESTARTED_SUPERVISOR: &str = "supervisor-of-parent";
-/// The supervisor gives up when at least so many servers in a row have died before they served,
-/// over at least [`FAILING_MAX`].
-const FAILURES_MAX: u32 = 5;
-const FAILING_MAX: Duration = Duration::from_secs(10);
-/// Interval at which the supervisor checks for a dead server whose link is still open, in ms.
+/// The supervisor gives up when at least this many server processes in a row have died before they
+/// began to serve, and these failures have lasted at least [`FAILED_STARTS_DURATION_MAX`].
+const FAILED_STARTS_MAX: u32 = 5;
+const FAILED_STARTS_DURATION_MAX: Duration = Duration::from_secs(10);
+/// Interval, in ms, at which the supervisor checks whether the server process has died. A dead
+/// server's socket may stay open, so its closing isn't enough.
 const POLL_INTERVAL_MS: u8 = 100;
-/// How long a new program may take until it asks for the mount.
+/// During an upgrade: how long the new program may take from its start until it asks the supervisor
+/// for the mount.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The names of the device and the journal in systemd's store.
-const STORED: [&str; 2] = ["fuse", "journal"];
+/// The names under which /dev/fuse and the journal are kept in systemd's file descriptor store.
+const SYSTEMD_FD_NAMES: [&str; 2] = ["fuse", "journal"];
 /// The number of the device /dev/fuse.
-const FUSE: u64 = makedev(10, 229);
+const FUSE_DEVICE_NUMBER: u64 = makedev(10, 229);
 
 /// What a process of `ebb mount --foreground` does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
-    /// The process that the user has started. It checks its arguments, and calls
+    /// The process that the user has started. It checks its arguments, and then calls
     /// [`become_supervisor`].
     First,
-    /// The supervisor. It calls [`supervise`] before anything else, because each page of code that
-    /// it runs adds to its memory.
+    /// The supervisor, which restarts a dead server process. It must call [`supervise`] before
+    /// anything else, because each page of code that it runs adds to its memory use.
     Supervisor,
     /// The server of the mount ([`SupervisorLink`]).
     Server,
-    /// A server that is to replace a running one. It should first check that it can serve.
+    /// A server process of a new program version, which is to replace the running server. It should
+    /// first check that it can serve the mount.
     Upgrade,
 }
 
 impl Role {
     /// The role of this process.
     pub fn own() -> Self {
-        match std::env::var(ROLE).as_deref() {
+        match std::env::var(ROLE_ENV_VAR).as_deref() {
             Ok("server") => Self::Server,
             Ok("upgrade") => Self::Upgrade,
             Ok(role) if role.starts_with("supervisor") => Self::Supervisor,
@@ -81,20 +86,22 @@ impl Role {
     }
 }
 
-/// A command for `program`, with this process's arguments.
+/// Builds the command that runs `program` in the given `role`, with the same arguments as this
+/// process.
 fn command(program: &str, role: &str) -> Command {
     let (mut command, mut args) = (Command::new(program), std::env::args_os());
-    command.arg0(args.next().unwrap_or_default()).args(args).env(ROLE, role);
-    // With huge pages, a supervisor's heap would take 6 MiB.
+    command.arg0(args.next().unwrap_or_default()).args(args).env(ROLE_ENV_VAR, role);
+    // The supervisor runs without transparent huge pages, with which its heap would take 6 MiB.
     match role.starts_with("supervisor") {
-        true => command.env(HUGE_PAGES, "0"),
-        false => command.env_remove(HUGE_PAGES),
+        true => command.env(HUGE_PAGES_ENV_VAR, "0"),
+        false => command.env_remove(HUGE_PAGES_ENV_VAR),
     };
     command
 }
 
-/// Starts a program, with a link as its standard input. The program is an open file, so that it
-/// stays the same after a package upgrade has replaced its path.
+/// Starts `program` in the given `role`, with a socket to this process as its standard input. The
+/// program is passed as an open file, so that the same version runs even after a package upgrade
+/// has replaced its path.
 fn start(program: &File, role: &str) -> io::Result<(Child, Link)> {
     let (own, other) = Link::pair()?;
     let program = format!("/proc/self/fd/{}", program.as_raw_fd());
@@ -109,7 +116,7 @@ pub fn become_supervisor(passed: &[RawFd]) -> io::Error {
     command("/proc/self/exe", &role).exec()
 }
 
-/// Whether the device belongs to a mount.
+/// Whether the open /dev/fuse `device` is still connected to a mounted file system.
 pub fn is_connected(device: &OwnedFd) -> bool {
     let mut asked = [PollFd::new(device.as_fd(), PollFlags::empty())];
     poll(&mut asked, PollTimeout::ZERO) == Ok(0)
@@ -117,7 +124,8 @@ pub fn is_connected(device: &OwnedFd) -> bool {
 
 struct Server {
     pid: Pid,
-    /// `None` if the server is this supervisor's parent.
+    /// The server's process, for collecting its exit status. `None` if the server is this
+    /// supervisor's parent, not its child.
     child: Option<Child>,
     link: Link,
     is_serving: bool,
@@ -139,20 +147,22 @@ struct Supervisor {
     program: File,
     server: Server,
     origin: Origin,
-    /// The device, and then the journal.
+    /// The descriptors that the supervisor holds open: first /dev/fuse, then the journal.
     fds: Vec<OwnedFd>,
     /// The journal's format. This field, `memo` and `place` are from the last [`Message::Keep`].
     format: String,
     memo: Option<String>,
     place: Option<MountPlace>,
     /// The socket on which `ebb mount --upgrade` connects.
-    upgrades: Option<Link>,
-    /// During an upgrade: its caller, and the program to go back to.
-    upgrading: Option<(Link, File)>,
-    /// Dead servers with a thread in the kernel.
-    dying: Vec<Child>,
+    upgrade_listener: Option<Link>,
+    /// Set during an upgrade: the socket to the `ebb mount --upgrade` that asked for it, and the
+    /// old program, which runs again if the new one fails.
+    upgrade_in_progress: Option<(Link, File)>,
+    /// Server processes that have died but can't be reaped yet, because one of their threads still
+    /// waits in the kernel.
+    unreaped_servers: Vec<Child>,
     /// How many servers in a row have died before they served, and when the first one died.
-    failures: Option<(u32, Instant)>,
+    failed_starts: Option<(u32, Instant)>,
     has_served: bool,
     is_stopping: bool,
 }
@@ -162,7 +172,7 @@ struct Supervisor {
 /// # Errors
 /// A passed descriptor is wrong, or no server stays alive.
 pub fn supervise() -> io::Result<u8> {
-    let role = std::env::var(ROLE).unwrap_or_default();
+    let role = std::env::var(ROLE_ENV_VAR).unwrap_or_default();
     let passed: Vec<RawFd> = role.split(' ').filter_map(|word| word.parse().ok()).collect();
     let (origin, fds) = descriptors(&passed)?;
     let _ = nix::sys::prctl::set_name(c"ebb-supervisor");
@@ -183,24 +193,30 @@ pub fn supervise() -> io::Result<u8> {
         format: String::new(),
         memo: None,
         place: None,
-        upgrades: None,
-        upgrading: None,
-        dying: Vec::new(),
-        failures: None,
+        upgrade_listener: None,
+        upgrade_in_progress: None,
+        unreaped_servers: Vec::new(),
+        failed_starts: None,
         has_served: false,
         is_stopping: false,
     };
     let ended = supervisor.run(&mut signals);
-    if ended.is_err() && (!supervisor.dying.is_empty() || matches!(origin, Origin::Caller { .. })) {
-        // Another process has the device open, too, so this exit alone would not end the mount.
+    if ended.is_err()
+        && (!supervisor.unreaped_servers.is_empty() || matches!(origin, Origin::Caller { .. }))
+    {
+        // Aborts the FUSE connection. Another process also has /dev/fuse open, so the supervisor's
+        // exit alone would leave calls on the mount hanging.
         supervisor.place.iter().for_each(crate::mount::abort);
     }
     // systemd must drop its copy of the device, or calls on the mount would hang.
-    STORED.iter().for_each(|name| notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
+    SYSTEMD_FD_NAMES
+        .iter()
+        .for_each(|name| notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
     ended
 }
 
-/// The descriptors from the caller, or from systemd's store (sd_listen_fds(3)).
+/// Takes over the descriptors of /dev/fuse and the journal: those in `passed`, or else those from
+/// systemd's file descriptor store (sd_listen_fds(3)). Also returns where they came from.
 fn descriptors(passed: &[RawFd]) -> io::Result<(Origin, Vec<OwnedFd>)> {
     let wrong = |number, why: &str| io::Error::other(format!("--fd {number}: {why}"));
     if let [device, journal @ ..] = passed {
@@ -212,7 +228,9 @@ fn descriptors(passed: &[RawFd]) -> io::Result<(Origin, Vec<OwnedFd>)> {
         let fds: Vec<_> = passed.iter().map(|n| take_descriptor(*n)).collect::<io::Result<_>>()?;
         let kind = |at: usize| File::from(fds[at].try_clone()?).metadata();
         return match journal.first() {
-            _ if !kind(0)?.file_type().is_char_device() || kind(0)?.rdev() != FUSE => {
+            _ if !kind(0)?.file_type().is_char_device()
+                || kind(0)?.rdev() != FUSE_DEVICE_NUMBER =>
+            {
                 Err(wrong(device, "this is no descriptor of /dev/fuse"))
             }
             _ if !is_connected(&fds[0]) => {
@@ -232,10 +250,13 @@ fn descriptors(passed: &[RawFd]) -> io::Result<(Origin, Vec<OwnedFd>)> {
     let is_ours = variable("LISTEN_PID") == std::process::id().to_string();
     let number =
         |wanted: &&str| names.split(':').zip(3..).find(|(name, _)| is_ours && name == wanted);
-    let stored = STORED.iter().map_while(number).map(|(_, number)| take_descriptor(number));
+    let stored =
+        SYSTEMD_FD_NAMES.iter().map_while(number).map(|(_, number)| take_descriptor(number));
     let mut fds: Vec<_> = stored.collect::<io::Result<_>>()?;
     if !fds.first().is_some_and(is_connected) {
-        STORED.iter().for_each(|name| notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
+        SYSTEMD_FD_NAMES
+            .iter()
+            .for_each(|name| notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
         fds.clear();
     }
     Ok((Origin::Systemd, fds))
@@ -247,7 +268,7 @@ impl Supervisor {
             let sockets = [
                 Some(signals.as_fd()),
                 Some(self.server.link.0.as_fd()),
-                self.upgrades.as_ref().map(|l| l.0.as_fd()),
+                self.upgrade_listener.as_ref().map(|l| l.0.as_fd()),
             ];
             let mut asked: Vec<_> =
                 sockets.into_iter().flatten().map(|s| PollFd::new(s, PollFlags::POLLIN)).collect();
@@ -259,11 +280,11 @@ impl Supervisor {
                 self.is_stopping = true;
                 let _ = kill(self.server.pid, Signal::SIGTERM);
             }
-            self.dying.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
+            self.unreaped_servers.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
             match has_message.then(|| self.server.link.receive()) {
                 Some(Some((message, descriptors))) => self.take(message, descriptors),
                 None if !has_died(self.server.pid) => {
-                    if has_caller && self.upgrading.is_none() {
+                    if has_caller && self.upgrade_in_progress.is_none() {
                         self.accept_upgrade();
                     } else if has_caller {
                         std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS.into()));
@@ -278,39 +299,42 @@ impl Supervisor {
         }
     }
 
-    fn taken(&self) -> Message {
+    fn handover_message(&self) -> Message {
         Message::Taken { origin: self.origin, memo: self.memo.clone(), place: self.place.clone() }
     }
 
-    /// Takes a message of the server.
+    /// Handles a message from the server process.
     fn take(&mut self, message: Message, descriptors: Vec<OwnedFd>) {
         match message {
             Message::Take { .. } => {
                 let fds: Vec<BorrowedFd<'_>> = self.fds.iter().map(AsFd::as_fd).collect();
-                // If the server has died, its link says so next.
-                let _ = self.server.link.send(&self.taken(), &fds);
+                // A failed send is ignored. If the server has died, the next receive on its socket
+                // shows that.
+                let _ = self.server.link.send(&self.handover_message(), &fds);
                 if self.is_stopping {
                     let _ = kill(self.server.pid, Signal::SIGTERM);
                 }
             }
             Message::Keep { format, place, memo } => {
                 if self.origin == Origin::Systemd {
-                    for (name, new) in STORED.iter().zip(&descriptors).skip(self.fds.len()) {
+                    for (name, new) in
+                        SYSTEMD_FD_NAMES.iter().zip(&descriptors).skip(self.fds.len())
+                    {
                         notify(&format!("FDSTORE=1\nFDNAME={name}"), &[new.as_fd()]);
                     }
                 }
                 (self.fds, self.format, self.memo) = (descriptors, format, Some(memo));
-                if self.upgrades.is_none() {
+                if self.upgrade_listener.is_none() {
                     let listening = listen(&place.device);
                     let warn = |e: &_| tracing::warn!(error = %e, "`ebb mount --upgrade` will not find this mount");
-                    self.upgrades = listening.inspect_err(warn).ok();
+                    self.upgrade_listener = listening.inspect_err(warn).ok();
                 }
                 self.place = Some(place);
             }
             Message::Serving => {
-                (self.server.is_serving, self.has_served, self.failures) = (true, true, None);
+                (self.server.is_serving, self.has_served, self.failed_starts) = (true, true, None);
                 notify("READY=1", &[]);
-                if let Some((caller, _)) = self.upgrading.take() {
+                if let Some((caller, _)) = self.upgrade_in_progress.take() {
                     let _ = caller.send(&Message::Serving, &[]);
                 }
             }
@@ -319,23 +343,25 @@ impl Supervisor {
         }
     }
 
-    /// Replaces the dead server. If no new server is needed, returns the exit code instead.
+    /// Starts a new server process after the last one has ended. If the mount is over, so that no
+    /// new server is needed, returns the supervisor's exit code instead.
     fn replace_server(&mut self, has_closed: bool) -> io::Result<Option<u8>> {
         let status = match self.server.child.take() {
             Some(mut child) if has_closed => Some(child.wait()?),
             child => {
-                self.dying.extend(child);
+                self.unreaped_servers.extend(child);
                 None
             }
         };
         let code = status.and_then(|status| status.code()).map(|code| code as u8);
         let how = status.map_or("ended".to_owned(), |status| status.to_string());
-        // A first server that exits with a code has printed its own error.
+        // If the very first server exits with a code, it could not start, and has printed why. It
+        // is not restarted.
         let has_refused = !self.has_served && code.is_some();
         if self.server.is_ending || has_refused || !self.fds.first().is_some_and(is_connected) {
             return Ok(Some(code.unwrap_or((!self.server.is_ending).into())));
         }
-        if let Some((caller, program)) = self.upgrading.take() {
+        if let Some((caller, program)) = self.upgrade_in_progress.take() {
             let why = format!(
                 "the new program has died ({how}), and the old one serves again: see the mount's log"
             );
@@ -343,9 +369,9 @@ impl Supervisor {
             self.program = program;
         }
         if !self.server.is_serving {
-            let (count, since) = self.failures.get_or_insert((0, Instant::now()));
+            let (count, since) = self.failed_starts.get_or_insert((0, Instant::now()));
             *count += 1;
-            if *count >= FAILURES_MAX && since.elapsed() >= FAILING_MAX {
+            if *count >= FAILED_STARTS_MAX && since.elapsed() >= FAILED_STARTS_DURATION_MAX {
                 return Err(io::Error::other(format!(
                     "giving up: {count} servers in a row have died before they served (the last one: {how}). \
                      Calls get ENOTCONN, and unsynced writes are lost. Fix the cause, and run `ebb mount` again"
@@ -363,17 +389,17 @@ impl Supervisor {
     }
 
     fn accept_upgrade(&mut self) {
-        let Some(Ok(caller)) = self.upgrades.as_ref().map(Link::accept) else { return };
+        let Some(Ok(caller)) = self.upgrade_listener.as_ref().map(Link::accept) else { return };
         match self.upgrade(&caller) {
-            Ok(old) => self.upgrading = Some((caller, old)),
+            Ok(old) => self.upgrade_in_progress = Some((caller, old)),
             Err(e) => {
                 drop(caller.send(&Message::Failed(format!("{e}; the old program goes on")), &[]))
             }
         }
     }
 
-    /// Starts the caller's program, and kills the server when the new one is ready. Returns the old
-    /// program.
+    /// Starts the program that `ebb mount --upgrade` has sent as the new server, and kills the old
+    /// server once the new one is ready. Returns the old program, in case the new one fails.
     fn upgrade(&mut self, caller: &Link) -> io::Result<File> {
         if ![0, geteuid().as_raw()].contains(&caller.peer()?) {
             return Err(io::Error::other(
@@ -388,7 +414,7 @@ impl Supervisor {
         let program = program.ok_or_else(|| io::Error::other("the request has no program"))?;
         let mut new = Server::start(&program, "upgrade")?;
         new.link.set_timeout(Some(UPGRADE_TIMEOUT))?;
-        let _ = new.link.send(&self.taken(), &[]);
+        let _ = new.link.send(&self.handover_message(), &[]);
         let refusal = match new.link.receive() {
             Some((Message::Take { format }, _)) if format == self.format => None,
             Some((Message::Take { format }, _)) => Some(format!(
@@ -402,27 +428,31 @@ impl Supervisor {
         };
         if let Some(why) = refusal {
             let _ = kill(new.pid, Signal::SIGKILL);
-            self.dying.extend(new.child.take());
+            self.unreaped_servers.extend(new.child.take());
             return Err(io::Error::other(why));
         }
-        // An upgrade kills the old server like a crash, so that there is only one way to hand over.
+        // The old server is killed with SIGKILL, so that an upgrade uses the same recovery path as
+        // a crash.
         let old = std::mem::replace(&mut self.server, new);
         let _ = kill(old.pid, Signal::SIGKILL);
         while !has_died(old.pid) {
             std::thread::sleep(Duration::from_millis(1));
         }
-        self.dying.extend(old.child);
+        self.unreaped_servers.extend(old.child);
         self.take(Message::Take { format: String::new() }, Vec::new());
         Ok(std::mem::replace(&mut self.program, program))
     }
 }
 
-/// Makes this program the server of the mount at `path`. Returns when it serves.
+/// Replaces the server process of the mount at `path` by one that runs this program. Returns when
+/// the new server is serving.
 ///
 /// # Errors
-/// There is no such mount, or this program can't serve it. Then the old one goes on.
+/// There is no Ebbtide mount at `path`, or this program can't serve that mount. The old server then
+/// keeps running.
 pub fn upgrade(path: &Path) -> io::Result<()> {
-    // A path with links is resolved only if it must be: that waits for a mount that hangs.
+    // Symbolic links in the path are resolved only if the path isn't a mount point as it stands.
+    // Resolving accesses the mount, and would block if the mount hangs.
     let absolute = std::path::absolute(path)?.components().collect::<PathBuf>();
     let path = if crate::mounts().contains(&absolute) { absolute } else { path.canonicalize()? };
     if !crate::mounts().contains(&path) {
