@@ -552,7 +552,7 @@ impl MetadataCache {
         let cleared = cache.dirs_cleared_by(shard, answer);
         cache.answered(shard, watch, sent, answer);
         drop(cache);
-        *forgetting = self.forgotten(&cleared, Why::All).max(*forgetting);
+        *forgetting = self.forgotten(&cleared, InvalidationCause::All).max(*forgetting);
         // A callback for a recall takes locks of open files.
         drop(forgetting);
         let used = self.forgotten(&answer.recalled, InvalidationCause::Others);
