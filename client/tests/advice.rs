@@ -50,7 +50,7 @@ async fn random_advice_turns_readahead_off() {
         check(&fs, file, &content, at, 4 * KIB).await;
     }
     cached(&cluster, 4 * 256 * KIB).await;
-    assert_eq!(cluster.s3.faults().struck(), 4);
+    assert_eq!(cluster.s3.faults().injected_count(), 4);
     cluster.stop().await;
 }
 
@@ -98,7 +98,7 @@ async fn will_need_advice_fetches_its_range_ahead() {
     }
     cached(&cluster, 15 * MIB + 256 * KIB + 4 * KIB).await;
 
-    let fetched = cluster.s3.faults().struck();
+    let fetched = cluster.s3.faults().injected_count();
     cluster.s3.faults().clear();
     cluster.s3.faults().add(Fault::every(Operation::Get, FaultKind::SlowDown));
     fs.advise(file, 0..0, Advice::Random).expect("advice");

@@ -5,7 +5,7 @@ use crate::common::{TestCluster, until};
 use crate::tokens::Team;
 use ebb_client::{Config, FileKind, FileSystem, InodeId, OpenFlags, Owner, SetAttr, XattrMode};
 use ebb_dataplane_protocol::seeds::seeds;
-use ebb_metaplane_protocol::query::{AHEAD_MAX, Ahead, Fetched};
+use ebb_metaplane_protocol::query::{Fetched, PREFETCH_FILES_MAX, Prefetch};
 use ebb_metaplane_protocol::{AdminCall, Query, QueryReply};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -174,7 +174,7 @@ async fn an_open_file_shows_the_writes_of_a_client_that_died() {
 
 async fn fetch(fs: &FileSystem, file: InodeId, next: &[InodeId]) -> Box<Fetched> {
     until("the session has a lease", || async {
-        let ahead = Ahead { next: next.to_vec(), files: u32::MAX };
+        let ahead = Prefetch { next: next.to_vec(), files: u32::MAX };
         match fs.cluster().query(Query::Fetch(file, ahead)).await.expect("a reply") {
             QueryReply::Fetched(fetched) => fetched,
             other => panic!("{other:?}"),
@@ -191,10 +191,10 @@ async fn a_token_gets_nothing_ahead_that_it_may_not_read() {
     // A session's first open brings nothing ahead: the log must first say that the session may have
     // open leases.
     fetch(&bob, own, &[]).await;
-    assert_eq!(fetch(&bob, own, &[shared]).await.ahead.len(), 1);
+    assert_eq!(fetch(&bob, own, &[shared]).await.prefetch.len(), 1);
     for path in ["users/ada/f", "users/ada", "users", "/"] {
         let fetched = fetch(&bob, own, &[team.inode(path).await]).await;
-        assert!(fetched.ahead.is_empty() && fetched.listings.is_empty(), "{path}");
+        assert!(fetched.prefetch.is_empty() && fetched.listings.is_empty(), "{path}");
     }
 }
 
@@ -209,17 +209,17 @@ async fn a_fetch_is_bounded_and_leaves_out_files_that_each_open_must_compare() {
     let file = writer.resolve(b"top/0/0").await.expect("there").inode;
     until("a full reply", || async {
         read(&writer, "top", usize::MAX).await;
-        let files = fetch(&fs, file, &[top; 1_000]).await.ahead.len() as u32;
-        assert!(files <= AHEAD_MAX);
-        (files == AHEAD_MAX).then_some(())
+        let files = fetch(&fs, file, &[top; 1_000]).await.prefetch.len() as u32;
+        assert!(files <= PREFETCH_FILES_MAX);
+        (files == PREFETCH_FILES_MAX).then_some(())
     })
     .await;
     writer.set_xattr(top, b"user.ebb.outside", b"open", XattrMode::Any).await.expect("set");
-    let alone = fs.cluster().query(Query::Fetch(file, Ahead::default())).await;
+    let alone = fs.cluster().query(Query::Fetch(file, Prefetch::default())).await;
     assert!(matches!(alone, Ok(QueryReply::Fetched(None))), "{alone:?}");
     write(&writer, &mut Tree::new(), "elsewhere".into(), vec![1]).await;
     flush(&writer).await;
     let elsewhere = writer.resolve(b"elsewhere").await.expect("there").inode;
-    assert!(fetch(&fs, elsewhere, &[file, top]).await.ahead.is_empty());
+    assert!(fetch(&fs, elsewhere, &[file, top]).await.prefetch.is_empty());
     cluster.stop().await;
 }

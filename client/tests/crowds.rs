@@ -32,7 +32,7 @@ async fn cold_file(team: &Team, dir: &str, name: &str) -> Query {
         other => panic!("{other:?}"),
     };
     until("the leader lists it", || async { is_listed().await.then_some(()) }).await;
-    Query::Lookup { parent: inode, name: name.into(), ahead: 0 }
+    Query::Lookup { parent: inode, name: name.into(), prefetch: 0 }
 }
 
 /// The look-up of a file of Bob whose HEAD gets no reply.
@@ -93,7 +93,7 @@ async fn a_request_whose_answer_has_come_during_its_wait_is_not_sent_to_s3() {
         assert_eq!(reply.expect("a reply").error(), None);
     }
     // Those that get a turn before the first answer is in the log.
-    let heads = team.cluster.s3.faults().struck();
+    let heads = team.cluster.s3.faults().injected_count();
     assert!(heads < 400, "{heads} HEADs for 1,000 look-ups of one name");
     team.cluster.stop().await;
 }
@@ -105,7 +105,7 @@ async fn a_session_is_renewed_while_many_calls_of_its_client_wait_for_s3() {
     let calls = join_all((0..1_000).map(|_| bob.meta.call(&slow, 4 * TIMEOUT)));
     let renewal = Request::Session(SessionCall::renewal(bob.session));
     let renewed = async {
-        let heads = || team.cluster.s3.faults().struck();
+        let heads = || team.cluster.s3.faults().injected_count();
         until("the calls wait", || async { (heads() >= 32).then_some(()) }).await;
         bob.meta.call(&renewal, TIMEOUT).await
     };
@@ -177,18 +177,20 @@ async fn a_create_that_needs_a_reserved_name_recalls_its_delegation() {
     let (parent, name, mode, uid, gid) = (team.inode("users/bob").await, b"d".into(), 0o777, 0, 0);
     let made = holder.op(Op::Mkdir { parent, name, mode, uid, gid }).await;
     let Ok(OpReply::Attr(dir)) = made else { panic!("{made:?}") };
-    assert_eq!(holder.batch(Vec::new(), vec![dir.inode]).await.applied.delegated, [dir.inode]);
+    assert_eq!(holder.batch(Vec::new(), vec![dir.inode]).await.applied.delegated_dirs, [dir.inode]);
     team.change(Change::Limit { path: "users/bob".into(), bytes: None, names: Some(4) }).await;
     let give_back = async {
-        let mut watch = Watch { call: 1, ..Watch::default() };
+        let mut watch = Watch { call_number: 1, ..Watch::default() };
         let call = |watch: &Watch| SessionCall::Watch(holder.session, watch.clone());
         while let Response::Session(Ok(SessionReply::Watch(reply))) =
             holder.call(Request::Session(call(&watch))).await
-            && reply.names.is_empty()
+            && reply.recalled_delegations.is_empty()
         {
-            (watch.epoch, watch.call) = (reply.epoch, watch.call + 1);
+            (watch.epoch, watch.call_number) = (reply.epoch, watch.call_number + 1);
         }
-        holder.batch(vec![batch::Change::returns(batch::ALL)], Vec::new()).await;
+        holder
+            .batch(vec![batch::Change::delegation_return(batch::ALL_DELEGATIONS)], Vec::new())
+            .await;
     };
     let both = futures::future::join(bob.mkdir(parent, b"last", mode, Owner::default()), give_back);
     timeout(TIMEOUT, both).await.expect("a recall comes").0.expect("the last name");

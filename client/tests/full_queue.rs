@@ -93,7 +93,7 @@ impl Holder {
 
     /// Whether the log has the subdirectory of [`program`]. The holder's session needn't wait.
     async fn made_in_log(&self, cluster: &TestCluster) -> Option<()> {
-        let query = Query::Lookup { parent: self.dir.inode, name: b"sub".into(), ahead: 0 };
+        let query = Query::Lookup { parent: self.dir.inode, name: b"sub".into(), prefetch: 0 };
         let request = Request::Query { session: self.fs.cluster().session(), query };
         match cluster.meta_client().call(&request, TIMEOUT).await.ok()? {
             Response::Query(Ok(QueryReply::Attr(_) | QueryReply::Leased(Some(_), _))) => Some(()),

@@ -8,8 +8,8 @@ use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::data::DataContext;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::job::{JOBS_MAX, Purpose};
-use ebb_metaplane_protocol::lease::{LEASE, Watch};
+use ebb_metaplane_protocol::job::{JOBS_MAX, TmpfilePurpose};
+use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, Watch};
 use ebb_metaplane_protocol::lock::{self, LockMode};
 use ebb_metaplane_protocol::op::{CommitWrite, OpenMode};
 use ebb_metaplane_protocol::user_table::{Change, Limits, Right};
@@ -118,7 +118,7 @@ fn request(
     opcode: Opcode,
     length: u32,
 ) -> (Header, DataContext) {
-    let grant = opened.grant.peek().expect("a grant");
+    let grant = opened.grant.decode_unverified().expect("a grant");
     let (pg, entry) = map.pg_of(grant.inode, ChunkIndex(0)).expect("a group");
     let context = DataContext {
         generation: grant.generation,
@@ -133,7 +133,7 @@ fn request(
 }
 
 async fn present(core: &Connection, opened: &Opened) {
-    let header = Header { inode: opened.attr.inode, ..Header::request(Opcode::Present, 0) };
+    let header = Header { inode: opened.attr.inode, ..Header::request(Opcode::PresentGrant, 0) };
     let grant = codec::encode(&opened.grant).into();
     core.call_ok(header, grant, Bytes::new(), TIMEOUT).await.expect("its own grant");
 }
@@ -153,7 +153,7 @@ async fn replies_that_are_never_read_leave_a_core_slots_for_others() {
         let (header, context) = request(&map, &opened, Opcode::Read, CHUNK_BYTES >> (lane % 2 * 2));
         let frame = [&header.with_body(&context.encode()).encode()[..], &context.encode()].concat();
         let (identity, address) =
-            (Identity { offers_clear: true, ..bob.identity(lane) }, address.clone());
+            (Identity { offers_plaintext: true, ..bob.identity(lane) }, address.clone());
         let hog = tokio::task::spawn_blocking(move || {
             let socket = std::net::TcpStream::connect(address).expect("connected");
             let stream =
@@ -192,11 +192,13 @@ async fn write(
 }
 
 async fn reserve(liar: &Liar, dir: InodeId, files: u32) -> FsResult<Vec<Opened>> {
-    let one =
-        async |_| match liar.op(Op::Reserve { purpose: Purpose::Bucket, shard: 0, dir }).await? {
-            OpReply::Opened(file) => Ok(*file),
-            other => panic!("{other:?}"),
-        };
+    let one = async |_| match liar
+        .op(Op::CreateTmpfile { purpose: TmpfilePurpose::Bucket, shard: 0, dir })
+        .await?
+    {
+        OpReply::Opened(file) => Ok(*file),
+        other => panic!("{other:?}"),
+    };
     join_all((0..files).map(one)).await.into_iter().collect()
 }
 
@@ -231,7 +233,7 @@ async fn delegated(team: &Team) -> (Liar, InodeId) {
     let (parent, name) = (dir.inode, b"f".into());
     let create = Op::Create { parent, name, mode, uid, gid, exclusive: true, open: WRITE };
     ada.op(create).await.expect("made");
-    assert_eq!(ada.batch(Vec::new(), vec![parent]).await.applied.delegated, [parent]);
+    assert_eq!(ada.batch(Vec::new(), vec![parent]).await.applied.delegated_dirs, [parent]);
     (ada, parent)
 }
 
@@ -264,10 +266,10 @@ async fn grants_that_were_collected_in_an_empty_volume_do_not_multiply_its_quota
     for file in reserve(&bob, dir, 20).await.expect("empty") {
         let reply = bob.op(Op::Regrant { handle: file.handle, write: true, write_end: end }).await;
         let Ok(OpReply::Opened(file)) = reply else { panic!("{reply:?}") };
-        let ends = vec![(file.grant.peek().expect("a grant").generation, end)];
+        let end_offsets = vec![(file.grant.decode_unverified().expect("a grant").generation, end)];
         commits.push(CommitWrite {
             inode: file.attr.inode,
-            ends,
+            end_offsets,
             mtime: None,
             set: SetAttr::default(),
         });
@@ -285,7 +287,7 @@ async fn a_reader_stops_no_writer_and_puts_nothing_large_into_the_log() {
     let claim = bob
         .op(Op::Lock {
             inode,
-            file: lock::NO_FILE,
+            file: lock::APPEND_LOCK_FILE,
             lock: lock::end(LockMode::Exclusive),
             wait: false,
         })
@@ -386,8 +388,14 @@ async fn a_token_has_fewer_unconfirmed_replies_than_a_gateway() {
     assert!(changes.all(async |done| done.is_ok()).await);
     let (session, sequence, answered_below) = (bob.session, Sequence(4_097), Sequence(0));
     let (dropped, recall_exempt) = (Vec::new(), Vec::new());
-    let one_more =
-        Request::Mutate { session, sequence, answered_below, op: op(), dropped, recall_exempt };
+    let one_more = Request::Mutate {
+        session,
+        sequence,
+        answered_below,
+        op: op(),
+        dropped_from_cache: dropped,
+        recall_exempt,
+    };
     let reply = bob.meta.call(&one_more, TIMEOUT).await.expect("a reply");
     assert!(matches!(reply.error(), Some(FsError::Again { .. })), "{reply:?}");
     team.cluster.stop().await;
@@ -444,9 +452,9 @@ async fn a_request_waits_for_a_turn_of_its_user_and_then_has_only_the_present_ri
     ada.open(inode, WRITE).await;
     ada.op(Op::Lock { inode, file: 1, lock, wait: false }).await.expect("free");
     // A question about a lock waits while its owner says that it may be about to end.
-    ada.query(Query::Closing(inode)).await.expect("noted");
+    ada.query(Query::AnnounceClose(inode)).await.expect("noted");
     let closing =
-        tokio::spawn(async move { while ada.query(Query::Closing(inode)).await.is_ok() {} });
+        tokio::spawn(async move { while ada.query(Query::AnnounceClose(inode)).await.is_ok() {} });
     let query = |query| Request::Query { session: SessionId(0), query };
     let all_turns = send(&team, vec![query(Query::Locked(inode, lock)); 32]).await;
     let attr = send(&team, vec![query(Query::GetAttr(inode))]).await;
@@ -471,13 +479,13 @@ async fn keep_lease(liar: Liar, file: InodeId, tasks: &mut JoinSet<()>) {
     let liar = Arc::new(liar);
     let watching = Arc::clone(&liar);
     tasks.spawn(async move {
-        let mut watch = Watch { call: 1, ..Watch::default() };
+        let mut watch = Watch { call_number: 1, ..Watch::default() };
         let call = |watch: &Watch| SessionCall::Watch(watching.session, watch.clone());
         while let Response::Session(Ok(SessionReply::Watch(reply))) =
             watching.call(Request::Session(call(&watch))).await
-            && reply.recalled.is_empty()
+            && reply.recalled_inodes.is_empty()
         {
-            (watch.epoch, watch.call) = (reply.epoch, watch.call + 1);
+            (watch.epoch, watch.call_number) = (reply.epoch, watch.call_number + 1);
         }
     });
     let is_leased =
@@ -523,7 +531,7 @@ async fn a_lease_on_one_users_job_holds_up_no_job_of_another() {
         let job = begin(&ada).await;
         ada.resolve(job.path().as_bytes()).await.expect("her directory");
         ada.cluster().end_job(job.number).await.expect("ended");
-        if recalled.elapsed() < LEASE / 4 {
+        if recalled.elapsed() < CACHE_LEASE_DURATION / 4 {
             break;
         }
         assert!(tries < 20, "her job waits for his lease");
@@ -578,8 +586,14 @@ async fn one_users_locks_and_remembered_replies_are_limited() {
     let send = async |liar: &Liar, sequence: u64, answered_below: u64, op| {
         let (sequence, answered_below) = (Sequence(sequence), Sequence(answered_below));
         let (session, dropped, recall_exempt) = (liar.session, Vec::new(), Vec::new());
-        let request =
-            Request::Mutate { session, sequence, answered_below, op, dropped, recall_exempt };
+        let request = Request::Mutate {
+            session,
+            sequence,
+            answered_below,
+            op,
+            dropped_from_cache: dropped,
+            recall_exempt,
+        };
         match liar.meta.call(&request, TIMEOUT).await.expect("a reply") {
             Response::Op(reply) => reply.map(drop),
             _ => Ok(()),

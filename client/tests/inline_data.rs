@@ -8,7 +8,7 @@ use crate::tokens::Team;
 use ebb_client::{
     Attr, ClientError, Config, FileSystem, InlineData, InodeId, OpenFlags, Owner, Replace, SetAttr,
 };
-use ebb_metaplane_protocol::shards::of_name;
+use ebb_metaplane_protocol::shards::shard_of_root_name;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError};
 use ebbtide::{JobHints, Put};
 use std::time::Duration;
@@ -267,7 +267,7 @@ async fn inline_files_survive_a_move_to_another_shard() {
     for (files, length) in [(30, 1_000), (100, InlineData::BYTES_MAX)] {
         let [from, to] = [0, 1].map(|shard| {
             let mut names = (0..).map(|n| format!("{files}-{n}"));
-            names.find(|name| of_name(name.as_bytes(), 2) == shard).expect("one")
+            names.find(|name| shard_of_root_name(name.as_bytes(), 2) == shard).expect("one")
         });
         let dir = mkdir(&fs, &from).await;
         for n in 0..files {

@@ -4,7 +4,7 @@
 use crate::common::{TestCluster, until};
 use ebb_client::{ClientError, FileSystem, InodeId, OpenFlags, Owner, SetAttr};
 use ebb_dataplane_protocol::SessionId;
-use ebb_metaplane_protocol::lease::{LEASE, Watch, WatchReply};
+use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, Watch, WatchReply};
 use ebb_metaplane_protocol::{
     FsError, Query, QueryReply, Request, Response, SessionCall, SessionReply,
 };
@@ -46,7 +46,7 @@ async fn cached_metadata_needs_no_request() {
     // Longer than a lease, so the client must have renewed it.
     let begun = Instant::now();
     let mut lookups = 0;
-    while begun.elapsed() < LEASE * 2 {
+    while begun.elapsed() < CACHE_LEASE_DURATION * 2 {
         look_up().await;
         lookups += 1;
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -198,12 +198,23 @@ async fn a_client_that_ignores_a_recall_delays_others_once() {
     let (inode, free) = (file(&fs, dir, "f").await, file(&fs, dir, "g").await);
     fs.lookup(InodeId::ROOT, b"d").await.expect("there");
     let raw = RawClient::new(&cluster).await;
-    let answer = raw.watch(Watch { epoch: 0, call: 1, forgotten: 0, ..Watch::default() }).await;
-    assert_eq!((answer.lease_ms, answer.recalled.len()), (LEASE.as_millis() as u32, 0));
+    let answer = raw
+        .watch(Watch { epoch: 0, call_number: 1, last_completed_recall: 0, ..Watch::default() })
+        .await;
+    assert_eq!(
+        (answer.lease_ms, answer.recalled_inodes.len()),
+        (CACHE_LEASE_DURATION.as_millis() as u32, 0)
+    );
     let told = raw.look_up(inode).await;
     assert!(matches!(told, QueryReply::Leased(Some(_), l) if l.epoch == answer.epoch), "{told:?}");
     // The lease starts again here, and is not extended later.
-    raw.watch(Watch { epoch: answer.epoch, call: 2, forgotten: 0, ..Watch::default() }).await;
+    raw.watch(Watch {
+        epoch: answer.epoch,
+        call_number: 2,
+        last_completed_recall: 0,
+        ..Watch::default()
+    })
+    .await;
     let begun = Instant::now();
     let changing = tokio::spawn({
         let fs = fs.clone();
@@ -213,25 +224,34 @@ async fn a_client_that_ignores_a_recall_delays_others_once() {
         }
     });
     // The client drops nothing. The leader repeats the recall, and doesn't extend the lease.
-    let mut call = 2;
+    let mut call_number = 2;
     let stubborn = until("the recall", || {
-        call += 1;
-        let watch =
-            raw.watch(Watch { epoch: answer.epoch, call, forgotten: 0, ..Watch::default() });
+        call_number += 1;
+        let watch = raw.watch(Watch {
+            epoch: answer.epoch,
+            call_number,
+            last_completed_recall: 0,
+            ..Watch::default()
+        });
         async {
             let answer = watch.await;
-            (answer.recalled == [inode]).then_some(answer)
+            (answer.recalled_inodes == [inode]).then_some(answer)
         }
     })
     .await;
-    let again = Watch { epoch: answer.epoch, call: call + 1, forgotten: 0, ..Watch::default() };
+    let again = Watch {
+        epoch: answer.epoch,
+        call_number: call_number + 1,
+        last_completed_recall: 0,
+        ..Watch::default()
+    };
     let again = raw.watch(again).await;
-    assert_eq!((again.lease_ms, &again.recalled), (0, &stubborn.recalled));
+    assert_eq!((again.lease_ms, &again.recalled_inodes), (0, &stubborn.recalled_inodes));
     assert!(!changing.is_finished(), "the change returned before the cache was dropped");
     // Look-ups of other inodes get a reply. Look-ups of this inode wait, and then see the change.
     third.getattr(free).await.expect("there");
     assert!(
-        begun.elapsed() < LEASE / 2,
+        begun.elapsed() < CACHE_LEASE_DURATION / 2,
         "delayed by a recall of another inode: {:?}",
         begun.elapsed()
     );
@@ -240,13 +260,22 @@ async fn a_client_that_ignores_a_recall_delays_others_once() {
     let took = changing.await.expect("no panic");
     println!("a chmod waited {took:?}, a look-up {waited:?}");
     for took in [took, waited] {
-        assert!(took > LEASE / 2 && took < LEASE * 3, "{took:?}");
+        assert!(took > CACHE_LEASE_DURATION / 2 && took < CACHE_LEASE_DURATION * 3, "{took:?}");
     }
     let begun = Instant::now();
     fs.setattr(inode, mode(0o640)).await.expect("a chmod");
-    assert!(begun.elapsed() < LEASE / 2, "delayed a second time: {:?}", begun.elapsed());
+    assert!(
+        begun.elapsed() < CACHE_LEASE_DURATION / 2,
+        "delayed a second time: {:?}",
+        begun.elapsed()
+    );
     let late = raw
-        .watch(Watch { epoch: answer.epoch, call: call + 2, forgotten: 0, ..Watch::default() })
+        .watch(Watch {
+            epoch: answer.epoch,
+            call_number: call_number + 2,
+            last_completed_recall: 0,
+            ..Watch::default()
+        })
         .await;
     assert_ne!(late.epoch, answer.epoch, "its old leases are void");
     cluster.stop().await;
@@ -261,12 +290,14 @@ async fn a_client_that_follows_a_recall_delays_no_change() {
     let inode = file(&fs, dir, "f").await;
     fs.lookup(InodeId::ROOT, b"d").await.expect("there");
     let raw = RawClient::new(&cluster).await;
-    let mut watch = Watch { epoch: 0, call: 1, forgotten: 0, ..Watch::default() };
+    let mut watch =
+        Watch { epoch: 0, call_number: 1, last_completed_recall: 0, ..Watch::default() };
     let mut took = Vec::new();
     for round in 0..20u32 {
         let answer = raw.watch(watch.clone()).await;
-        let (epoch, call, forgotten) = (answer.epoch, watch.call + 1, answer.through);
-        watch = Watch { epoch, call, forgotten, ..Watch::default() };
+        let (epoch, call_number, last_completed_recall) =
+            (answer.epoch, watch.call_number + 1, answer.last_recall_number);
+        watch = Watch { epoch, call_number, last_completed_recall, ..Watch::default() };
         raw.look_up(inode).await;
         let begun = Instant::now();
         let changing = async {
@@ -277,16 +308,16 @@ async fn a_client_that_follows_a_recall_delays_no_change() {
             // On a busy machine the change may come later than the first reply.
             let answer = loop {
                 let answer = raw.watch(watch.clone()).await;
-                watch.call += 1;
-                if !answer.recalled.is_empty() {
+                watch.call_number += 1;
+                if !answer.recalled_inodes.is_empty() {
                     break answer;
                 }
-                watch.forgotten = answer.through;
+                watch.last_completed_recall = answer.last_recall_number;
             };
-            assert_eq!(answer.recalled, [inode], "{round}");
-            watch.forgotten = answer.through;
+            assert_eq!(answer.recalled_inodes, [inode], "{round}");
+            watch.last_completed_recall = answer.last_recall_number;
             raw.watch(watch.clone()).await;
-            watch.call += 1;
+            watch.call_number += 1;
         };
         let (change, ()) = tokio::join!(changing, forgetting);
         took.push(change);
@@ -294,7 +325,7 @@ async fn a_client_that_follows_a_recall_delays_no_change() {
     took.sort();
     println!("20 changes took {took:?}");
     // If changes waited for the end of a lease, each would take that long.
-    assert!(took[10] < LEASE / 2, "{took:?}");
+    assert!(took[10] < CACHE_LEASE_DURATION / 2, "{took:?}");
     cluster.stop().await;
 }
 
@@ -304,7 +335,7 @@ async fn a_session_that_is_none_gets_no_lease() {
     let raw = RawClient { session: SessionId(77), ..RawClient::new(&cluster).await };
     let call = SessionCall::Watch(
         raw.session,
-        Watch { epoch: 0, call: 1, forgotten: 0, ..Watch::default() },
+        Watch { epoch: 0, call_number: 1, last_completed_recall: 0, ..Watch::default() },
     );
     let answer = raw.meta.call(&Request::Session(call), TIMEOUT).await.expect("an answer");
     assert!(matches!(answer, Response::Session(Err(FsError::SessionExpired))), "{answer:?}");

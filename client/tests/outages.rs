@@ -8,7 +8,7 @@ use crate::relay::Cut;
 use ebb_bucket::{Bucket, Condition, Metadata};
 use ebb_client::{Attr, ClientError, Config, FileSystem, InodeId, OpenFlags, OpenedFile, Owner};
 use ebb_dataplane_protocol::ChunkIndex;
-use ebb_metaplane_protocol::lease::LEASE;
+use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
 use ebb_metaplane_protocol::{AdminCall, FsError, Request, SessionCall};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -214,7 +214,7 @@ async fn a_new_file_is_closed_in_time_when_nothing_answers() {
     fs.write(file.handle, 0, b"content").await.expect("buffered");
     cluster.stop().await;
     // While its lease lasts, the client may queue the bytes, and then a close has nothing to do.
-    tokio::time::sleep(LEASE).await;
+    tokio::time::sleep(CACHE_LEASE_DURATION).await;
     for turn in 0..2 {
         ends(&format!("fsync {turn}"), fs.fsync(file.handle)).await;
     }

@@ -9,9 +9,9 @@ use ebb_dataplane_protocol::{
     HandleId, Header, InodeId, Opcode, Sequence, SessionId, Status, codec,
 };
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::job::Purpose;
+use ebb_metaplane_protocol::job::TmpfilePurpose;
 use ebb_metaplane_protocol::lock::{self, LockMode};
-use ebb_metaplane_protocol::object::Deleted;
+use ebb_metaplane_protocol::object::DeleteTarget;
 use ebb_metaplane_protocol::op::{CommitWrite, OpenMode, Publish, Replace, Source};
 use ebb_metaplane_protocol::user_table::{Change, Limits, Right};
 use ebb_metaplane_protocol::xattr::XattrMode;
@@ -99,7 +99,7 @@ impl Team {
             Response::Session(Ok(SessionReply::Opened { session, pass, shards, .. })) => {
                 meta.set_shard_count(shards);
                 let (user, pass) = pass;
-                let pass = Credential::from(token).for_data(user, pass);
+                let pass = Credential::from(token).for_data_nodes(user, pass);
                 let renewed = Arc::new(Mutex::new(vec![session]));
                 tokio::spawn(renew(meta.clone(), Arc::downgrade(&renewed)));
                 Ok(Liar { meta, session, pass, renewed, sequence: AtomicU64::new(1) })
@@ -160,7 +160,14 @@ impl Liar {
         let (sequence, answered_below) = (Sequence(sequence), Sequence(0));
         let (dropped, recall_exempt) = (Vec::new(), Vec::new());
         match self
-            .call(Request::Mutate { session, sequence, answered_below, op, dropped, recall_exempt })
+            .call(Request::Mutate {
+                session,
+                sequence,
+                answered_below,
+                op,
+                dropped_from_cache: dropped,
+                recall_exempt,
+            })
             .await
         {
             Response::Op(reply) => reply,
@@ -195,10 +202,14 @@ impl Liar {
         &self,
         changes: Vec<batch::Change>,
         dirs: Vec<InodeId>,
-    ) -> batch::Batched {
-        let wanted = batch::Wanted { dirs, is_deep: true, names_max: batch::LISTED_MAX };
+    ) -> batch::BatchReply {
+        let wanted_delegations = batch::WantedDelegations {
+            dirs,
+            includes_subdirs: true,
+            names_max: batch::DELEGATED_ENTRIES_MAX,
+        };
         let number = self.sequence.load(Ordering::Relaxed);
-        let batch = batch::Batch { number, changes, wanted, ..Default::default() };
+        let batch = batch::Batch { number, changes, wanted_delegations, ..Default::default() };
         match self.op(Op::Batch(batch)).await {
             Ok(OpReply::Batched(done)) => *done,
             other => panic!("{other:?}"),
@@ -206,9 +217,10 @@ impl Liar {
     }
 
     /// Asks until it gets one of `dirs`. The leader withholds one that another client has used.
-    async fn delegated(&self, dirs: &[InodeId]) -> batch::Batched {
-        let has_some =
-            |got: &batch::Batched| !got.applied.delegated.is_empty() || !got.listings.is_empty();
+    async fn delegated(&self, dirs: &[InodeId]) -> batch::BatchReply {
+        let has_some = |got: &batch::BatchReply| {
+            !got.applied.delegated_dirs.is_empty() || !got.listings.is_empty()
+        };
         until("a delegation", || async {
             Some(self.batch(vec![], dirs.into()).await).filter(has_some)
         })
@@ -224,8 +236,12 @@ impl Liar {
 fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<Op> {
     let (f, g) = (|| b"f".to_vec(), || b"g".to_vec());
     let (parent, mode, uid, gid) = (dir, 0o777, 0, 0);
-    let commit =
-        CommitWrite { inode, ends: Vec::new(), mtime: Some(Time(1)), set: SetAttr::default() };
+    let commit = CommitWrite {
+        inode,
+        end_offsets: Vec::new(),
+        mtime: Some(Time(1)),
+        set: SetAttr::default(),
+    };
     let truncate = OpenMode { write: false, truncate: true };
     vec![
         Op::Create { parent, name: f(), mode, uid, gid, exclusive: false, open: WRITE },
@@ -233,12 +249,12 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
         Op::Mknod { parent, name: g(), kind: FileKind::Fifo, content: vec![], mode, uid, gid },
         Op::Unlink { parent, name: f() },
         Op::Rmdir { parent, name: f() },
-        Op::Imply { parent, name: g(), mode, uid, gid },
-        Op::Delete { parent, name: f(), what: Deleted::File(None) },
+        Op::MkdirWithoutMarker { parent, name: g(), mode, uid, gid },
+        Op::Delete { parent, name: f(), what: DeleteTarget::File(None) },
         Op::Rename { parent, name: f(), new_parent: own, new_name: g(), flags: 0 },
         Op::Rename { parent: own, name: f(), new_parent: dir, new_name: f(), flags: 0 },
         Op::Link { inode, parent: own, name: g() },
-        Op::Reserve { purpose: Purpose::Bucket, shard: 0, dir },
+        Op::CreateTmpfile { purpose: TmpfilePurpose::Bucket, shard: 0, dir },
         publish(parent, Source::Reserved { handle, commit: commit.clone(), object: None }),
         Op::Open { inode, open: WRITE },
         Op::Open { inode, open: truncate },
@@ -260,8 +276,9 @@ fn publish(parent: InodeId, source: Source) -> Op {
 
 /// Makes the file `g`.
 fn queued_file(dir: InodeId, inode: InodeId) -> batch::Change {
-    let (stat, inline_data) = (batch::Stat::default(), Some(ebb_client::InlineData(vec![1])));
-    let act = batch::Act::Make {
+    let (stat, inline_data) =
+        (batch::DelegatedAttrs::default(), Some(ebb_client::InlineData(vec![1])));
+    let act = batch::ChangeKind::Make {
         name: b"g".into(),
         at: Time(1),
         kind: FileKind::File,
@@ -272,12 +289,18 @@ fn queued_file(dir: InodeId, inode: InodeId) -> batch::Change {
 }
 
 fn reads(dir: InodeId, inode: InodeId) -> Vec<Query> {
-    let by_inode = [Query::GetAttr, Query::ReadLink, Query::Parent, Query::Compare];
-    let more = [Query::Closing, Query::Xattrs, Query::IsWriteThrough, Query::Held, Query::Version];
+    let by_inode = [Query::GetAttr, Query::ReadLink, Query::Parent, Query::CompareWithS3];
+    let more = [
+        Query::AnnounceClose,
+        Query::Xattrs,
+        Query::IsWriteThrough,
+        Query::BytesOnNodes,
+        Query::Version,
+    ];
     let mut all: Vec<Query> = by_inode.iter().chain(&more).map(|query| query(inode)).collect();
     all.extend([
         Query::Fetch(inode, Default::default()),
-        Query::Lookup { parent: dir, name: b"f".into(), ahead: 0 },
+        Query::Lookup { parent: dir, name: b"f".into(), prefetch: 0 },
         Query::FetchName { parent: dir, name: b"f".into() },
         Query::ReadDir { inode: dir, after: Vec::new(), limit: 9 },
         Query::ReadNames { inode: dir, after: Vec::new(), limit: 9 },
@@ -410,18 +433,25 @@ async fn a_batch_gets_and_changes_only_its_tokens_directories() {
         let (bob, dir) = (team.liar(token.clone()).await, team.inode(path).await);
         let file = team.operator.lookup(dir, b"f").await.expect("there");
         let got = bob.delegated(&[dir, above, ROOT, own]).await;
-        assert_eq!((&got.applied.delegated[..], got.listings.len()), (&[own][..], 1));
+        assert_eq!((&got.applied.delegated_dirs[..], got.listings.len()), (&[own][..], 1));
         let new = InodeId(got.applied.numbers.first().expect("a number")).with_origin(dir.origin());
         let (inode, lineage) = (file.inode, file.lineage);
-        let set = batch::Act::Set { lineage, stat: batch::Stat::default(), inline_data: None };
-        let remove = batch::Act::Remove { name: b"f".into(), at: Time(1), lineage };
+        let set = batch::ChangeKind::Set {
+            lineage,
+            stat: batch::DelegatedAttrs::default(),
+            inline_data: None,
+        };
+        let remove = batch::ChangeKind::Remove { name: b"f".into(), at: Time(1), lineage };
         // He names her directory, or her file as one in his directory.
         for (dir, made) in [(dir, new), (own, inode)] {
             let changes = [&set, &remove].map(|act| batch::Change { dir, inode, act: act.clone() });
             let changes = [&changes[..], &[queued_file(dir, made)]].concat();
-            assert_eq!(bob.batch(changes, Vec::new()).await.applied.dropped_in, [dir]);
+            assert_eq!(
+                bob.batch(changes, Vec::new()).await.applied.dirs_with_dropped_changes,
+                [dir]
+            );
         }
-        bob.batch(vec![batch::Change::returns(batch::ALL)], Vec::new()).await;
+        bob.batch(vec![batch::Change::delegation_return(batch::ALL_DELEGATIONS)], Vec::new()).await;
         assert_eq!(names(&team.operator, path).await, ["f"]);
         assert_eq!(names(&team.operator, "users/bob").await, ["f"]);
         let now = team.operator.getattr(inode).await.expect("there");
@@ -448,7 +478,7 @@ async fn a_late_batch_needs_the_token_of_its_session_and_its_present_rights() {
         let changes = vec![queued_file(dir, InodeId(new.0 + n as u64).with_origin(dir.origin()))];
         let late = batch::Batch { session: old.session, number, changes, ..Default::default() };
         let Ok(OpReply::Batched(done)) = liar.op(Op::Batch(late)).await else { panic!("try {n}") };
-        assert_eq!(done.applied.dropped_in.is_empty(), n == 2, "try {n}");
+        assert_eq!(done.applied.dirs_with_dropped_changes.is_empty(), n == 2, "try {n}");
     }
     assert_eq!(names(&team.operator, "users/ada").await, ["f"]);
     assert_eq!(names(&team.operator, "users/bob").await, ["f", "g"]);
@@ -485,7 +515,7 @@ async fn only_operators_change_the_cluster_and_shared_settings() {
     let promote = Change::AddUser { name, is_admin, logins: Vec::new(), job_limits: None };
     for call in [
         AdminCall::Status,
-        AdminCall::SetDesired { nodes: 0 },
+        AdminCall::SetDesiredNodes { nodes: 0 },
         AdminCall::Shutdown { abandon: true },
         AdminCall::Dump(None),
         AdminCall::Users,
@@ -512,14 +542,15 @@ async fn only_operators_change_the_cluster_and_shared_settings() {
     }
     // An owner gives rights. Taking one would end the other's sessions.
     let narrowed =
-        team.token("ada").await.narrow(Caveat::Volumes(vec!["shared".into()])).expect("valid");
+        team.token("ada").await.with_caveat(Caveat::Volumes(vec!["shared".into()])).expect("valid");
     let shared = team.liar(narrowed).await.admin(share("shared", "bob", Some(Right::Write))).await;
     assert!(matches!(shared, Err(FsError::Denied(_))), "the right would outlive the token");
     ada.admin(share("shared", "bob", Some(Right::Write))).await.expect("her own");
     assert!(matches!(ada.admin(share("shared", "bob", None)).await, Err(FsError::Denied(_))));
     team.change(promote).await;
     bob.admin(AdminCall::Status).await.expect("an admin");
-    let reader = team.liar(team.token("bob").await.narrow(Caveat::ReadOnly).expect("valid")).await;
+    let reader =
+        team.liar(team.token("bob").await.with_caveat(Caveat::ReadOnly).expect("valid")).await;
     assert!(matches!(reader.admin(AdminCall::Status).await, Err(FsError::Denied(_))));
     reader.query(Query::GetAttr(ROOT)).await.expect("an admin reads all");
     team.cluster.stop().await;
@@ -537,7 +568,7 @@ async fn a_narrowed_token_gets_nothing_of_its_parents_session() {
     let file = team.inode("shared/f").await;
     let Opened { handle, grant, .. } = parent.open(file, WRITE).await;
     for caveat in [Caveat::ReadOnly, Caveat::Volumes(vec!["shared".into()]), in_seconds(3_600)] {
-        let child = team.liar(token.clone().narrow(caveat).expect("valid")).await;
+        let child = team.liar(token.clone().with_caveat(caveat).expect("valid")).await;
         for session in [parent.session, team.operator.cluster().session()] {
             let released = child.op_as(session, 99, Op::Release { handles: vec![handle] }).await;
             assert_eq!(released, Err(FsError::SessionExpired));
@@ -547,12 +578,12 @@ async fn a_narrowed_token_gets_nothing_of_its_parents_session() {
         }
         // Not even with the parent's grant.
         let core = team.core(&child.identity(0)).await.expect("its own pass");
-        let present = Header { inode: file, ..Header::request(Opcode::Present, 0) };
+        let present = Header { inode: file, ..Header::request(Opcode::PresentGrant, 0) };
         let reply = core.call(present, codec::encode(&grant).into(), Bytes::new(), TIMEOUT).await;
         assert_ne!(reply.expect("a reply").header.status, Status::Ok);
     }
     parent.op(Op::Regrant { handle, write: true, write_end: 0 }).await.expect("still open");
-    let inside = token.narrow(Caveat::Volumes(vec!["shared/f".into()])).expect("valid");
+    let inside = token.with_caveat(Caveat::Volumes(vec!["shared/f".into()])).expect("valid");
     assert_eq!(errno(team.connect(inside).await), Some(libc::EACCES));
     team.cluster.stop().await;
 }
@@ -562,7 +593,7 @@ async fn forged_tokens_and_tokens_at_the_wrong_port_are_refused() {
     let team = Team::start(1).await;
     let token = team.token("bob").await;
     let forged = Token::new(&ClusterKey::new([1; 32]), token.server(), "bob", token.claims().epoch);
-    let narrowed = token.clone().narrow(Caveat::ReadOnly).expect("valid").text();
+    let narrowed = token.clone().with_caveat(Caveat::ReadOnly).expect("valid").text();
     // The claims of the whole token, with the secret of the narrowed one.
     let secret = narrowed.rsplit_once('.').expect("parts").1;
     let widened = format!("{}.{secret}", token.text().rsplit_once('.').expect("parts").0);
@@ -621,14 +652,15 @@ async fn grants_end_with_a_revoke_and_with_the_loss_of_a_right() {
 async fn a_session_outlives_its_token_only_if_the_file_gets_a_new_one() {
     let team = Team::start(1).await;
     let token = team.token("bob").await;
-    let short = token.clone().narrow(in_seconds(4)).expect("valid");
+    let short = token.clone().with_caveat(in_seconds(4)).expect("valid");
     let file = team.cluster.path("token");
     std::fs::write(&file, short.text()).expect("written");
     let renewed =
         team.connect(Credential::of_token_file(&file).expect("a token")).await.expect("valid");
     let session = renewed.cluster().session();
     let ending = team.connect(short).await.expect("valid");
-    std::fs::write(&file, token.narrow(in_seconds(3_600)).expect("valid").text()).expect("written");
+    std::fs::write(&file, token.with_caveat(in_seconds(3_600)).expect("valid").text())
+        .expect("written");
     let error = until("the token ends", || async { ending.statfs().await.err() }).await;
     assert_eq!(error.errno(), libc::EACCES);
     renewed.write_file(b"/users/bob/g", b"new", 0o600, Owner::default()).await.expect("renewed");

@@ -4,7 +4,7 @@
 
 use crate::error::ControllerError as Error;
 use crate::layout::{Layout, write_atomically};
-use crate::machines::{Call, Machines, Verb};
+use crate::machines::{Call, MachineAction, Machines};
 use crate::process;
 use ebb_rpc::awake::Instant;
 use nix::sys::signal::{Signal, killpg};
@@ -104,7 +104,7 @@ impl Exec {
         // Save before starting a machine: after a crash the next controller must know of it.
         let saved = self.save();
         for call in calls {
-            if let (Verb::Start, Err(error)) = (call.verb, &saved) {
+            if let (MachineAction::Start, Err(error)) = (call.verb, &saved) {
                 self.record_result(&call, Err(error.to_string()), now_ms);
                 continue;
             }
@@ -127,7 +127,7 @@ impl Exec {
             Ok(printed) => tracing::info!(?verb, name, printed, "the program of `exec` is done"),
             Err(error) => tracing::warn!(?verb, name, error, "the program of `exec` failed"),
         }
-        self.machines.ended(call, ended, now_ms);
+        self.machines.record_call_result(call, ended, now_ms);
     }
 
     fn stdout_path(&self, name: &str) -> PathBuf {
@@ -149,7 +149,7 @@ impl Exec {
         let mut options = File::options();
         let stderr = options.create(true).append(true).open(&log);
         let child = Command::new(&self.program)
-            .arg(if *verb == Verb::Start { "start" } else { "stop" })
+            .arg(if *verb == MachineAction::Start { "start" } else { "stop" })
             .arg(name)
             .env("EBB_CLUSTER", meta.join(","))
             .env("EBB_KEY_FILE", self.layout.key())

@@ -97,7 +97,7 @@ impl<L: Launch> LocalCluster<L> {
         if let Some(s3) = &mut self.s3 {
             if !s3.check() {
                 let spec = self.launch.command(&Role::S3, &self.layout, &self.config)?;
-                s3.ensure(&self.layout, &spec)?;
+                s3.ensure_running(&self.layout, &spec)?;
             }
             if let Some(port) = port_of(s3, &self.layout) {
                 self.config.s3_port = port;
@@ -117,7 +117,7 @@ impl<L: Launch> LocalCluster<L> {
             // started with.
             if !process.check() {
                 let spec = self.launch.command(&role, &self.layout, &self.config)?;
-                process.ensure(&self.layout, &spec)?;
+                process.ensure_running(&self.layout, &spec)?;
             }
         }
         if self.config.voters.is_empty()
@@ -133,7 +133,7 @@ impl<L: Launch> LocalCluster<L> {
         if !self.config.tuning.gateway.is_empty() && !self.config.meta_addresses().is_empty() {
             if !self.gateway.check() {
                 let spec = self.launch.command(&Role::Gateway, &self.layout, &self.config)?;
-                self.gateway.ensure(&self.layout, &spec)?;
+                self.gateway.ensure_running(&self.layout, &spec)?;
             }
             if let Some(port) = port_of(&self.gateway, &self.layout) {
                 self.config.gateway_port = port;
@@ -160,7 +160,7 @@ impl<L: Launch> LocalCluster<L> {
                     continue;
                 }
                 let role = Role::Data(process.name().to_owned());
-                process.ensure(
+                process.ensure_running(
                     &self.layout,
                     &self.launch.command(&role, &self.layout, &self.config)?,
                 )?;
@@ -228,10 +228,16 @@ impl<L: Launch> LocalCluster<L> {
             .filter(|p| medium_of(p.name()) == Some(medium))
             .map(|p| {
                 let node = Record::load(&self.layout, p.name()).map(|r| NodeId(r.node));
-                let mut former = Record::ids(&self.layout, p.name());
-                former.retain(|id| Some(*id) != node);
+                let mut former_node_ids = Record::ids(&self.layout, p.name());
+                former_node_ids.retain(|id| Some(*id) != node);
                 let has_failed = p.pid().is_none() && p.restarts() > 0;
-                NodeProcess { name: p.name().to_owned(), node, former, has_failed, rank: 0 }
+                NodeProcess {
+                    name: p.name().to_owned(),
+                    node,
+                    former_node_ids,
+                    has_failed,
+                    rank: 0,
+                }
             })
             .collect()
     }

@@ -16,7 +16,7 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use crate::plan::{Action, NodeProcess, is_node_alive, limit_starts, plan, registered};
+use crate::plan::{Action, NodeProcess, is_node_alive, limit_starts, plan, registered_nodes};
 use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState};
 use ebb_metaplane_protocol::ClusterStatus;
 use serde::{Deserialize, Serialize};
@@ -39,7 +39,7 @@ const ASSUMED_NODE_START_MS: u64 = 60_000;
 
 /// What the operator's program is asked to do with a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verb {
+pub enum MachineAction {
     /// Start a data node, and print its address.
     Start,
     /// Stop the data node, and release its machine.
@@ -50,7 +50,7 @@ pub enum Verb {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
     /// The program's first argument: `start` or `stop`.
-    pub verb: Verb,
+    pub verb: MachineAction,
     /// The program's second argument: the machine's name.
     pub name: String,
 }
@@ -184,7 +184,7 @@ impl Machines {
     /// address for any machine.
     fn is_unannounced(&self, status: &ClusterStatus, node: NodeId) -> bool {
         status.map.node(node).is_some_and(|n| n.state == NodeState::Joining)
-            && !status.map.is_in_memory(node)
+            && !status.map.is_memory_node(node)
             && self.machines_not_stopping().all(|m| m.node(status) != Some(node))
     }
 
@@ -204,7 +204,7 @@ impl Machines {
         let own = self.machines_not_stopping().map(|m| NodeProcess {
             name: m.name.clone(),
             node: m.node(status),
-            former: lost.clone(),
+            former_node_ids: lost.clone(),
             has_failed: false,
             rank: 0,
         });
@@ -214,7 +214,7 @@ impl Machines {
                     && self.machines_not_stopping().all(|m| m.node(status) != Some(node))
             })
         };
-        let others = registered(status, Medium::Device).into_iter().filter(is_other);
+        let others = registered_nodes(status, Medium::Device).into_iter().filter(is_other);
         let all = own.chain(others);
         all.filter(|p| p.node.is_none_or(|node| !lost.contains(&node))).collect()
     }
@@ -251,7 +251,7 @@ impl Machines {
         };
         let call = |m: &mut Machine| {
             m.has_running_call = true;
-            let verb = if m.leaves { Verb::Stop } else { Verb::Start };
+            let verb = if m.leaves { MachineAction::Stop } else { MachineAction::Start };
             Call { verb, name: m.name.clone() }
         };
         let due = self.machines.iter_mut().filter(is_due);
@@ -260,7 +260,7 @@ impl Machines {
 
     /// Records the result of a call: the last line that the program printed, or why the call
     /// failed.
-    pub fn ended(&mut self, call: &Call, result: Result<String, String>, now_ms: u64) {
+    pub fn record_call_result(&mut self, call: &Call, result: Result<String, String>, now_ms: u64) {
         let Some(at) = self.machines.iter().position(|m| m.name == call.name) else { return };
         let address = result.as_ref().ok();
         let other = self
@@ -271,21 +271,21 @@ impl Machines {
         machine.has_running_call = false;
         let name = &call.name;
         match (call.verb, result, other) {
-            (Verb::Stop, Err(why), _) => machine.failures.add(why, now_ms),
-            (Verb::Stop, Ok(_), _) => {
+            (MachineAction::Stop, Err(why), _) => machine.failures.add(why, now_ms),
+            (MachineAction::Stop, Ok(_), _) => {
                 self.machines.remove(at);
             }
-            (Verb::Start, Ok(_), Some(other)) => {
+            (MachineAction::Start, Ok(_), Some(other)) => {
                 // The program printed the address of another machine. Forget this machine without
                 // calling `stop`, which might stop the other machine and lose its data.
                 self.machines.remove(at);
                 let why = format!("{name}: it printed the address of {other}");
                 self.failures.add(why, now_ms);
             }
-            (Verb::Start, Ok(address), None) if address.contains(':') => {
+            (MachineAction::Start, Ok(address), None) if address.contains(':') => {
                 machine.address = Some(address);
             }
-            (Verb::Start, result, _) => {
+            (MachineAction::Start, result, _) => {
                 machine.leaves = true;
                 let no_address = |line| format!("it printed {line:?} in place of HOST:PORT");
                 let why = result.map_or_else(|why| why, no_address);

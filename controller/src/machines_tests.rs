@@ -3,7 +3,7 @@
 use super::*;
 use crate::plan::tests::Toy;
 use ebb_dataplane_protocol::seeds::seeds_by_form;
-use ebb_metaplane_protocol::admin::{CutOff, Sizing};
+use ebb_metaplane_protocol::admin::{SizingLimits, UnreachableNode};
 use std::collections::{BTreeMap, BTreeSet};
 
 const S: u64 = 1_000;
@@ -57,7 +57,7 @@ impl World {
     fn call(&mut self, call: Call) {
         let (mut takes_ms, name) = (2 * S, call.name.clone());
         let result = match (call.verb, self.start) {
-            (Verb::Stop, _) if self.stop_works => {
+            (MachineAction::Stop, _) if self.stop_works => {
                 for node in self.nodes.remove(&name).unwrap_or_default() {
                     let has_groups = self.toy.status.map.groups_of(node).next().is_some();
                     assert!(!has_groups, "I8: {name} was stopped while it had groups");
@@ -65,8 +65,8 @@ impl World {
                 }
                 Ok(String::new())
             }
-            (Verb::Stop, _) => Err("no".into()),
-            (Verb::Start, start) => {
+            (MachineAction::Stop, _) => Err("no".into()),
+            (MachineAction::Start, start) => {
                 self.started.push(self.now_ms);
                 self.port += 1;
                 let count = match start {
@@ -90,7 +90,7 @@ impl World {
 
     fn cut_off(&mut self, node: NodeId) {
         if self.toy.status.map.node(node).is_some() {
-            self.toy.status.cut_off.push(CutOff { node, since_ms: 0, waiting: vec![] });
+            self.toy.status.cut_off.push(UnreachableNode { node, since_ms: 0, waiting: vec![] });
         }
     }
 
@@ -108,7 +108,7 @@ impl World {
             self.toy.acknowledge();
             for (at, call, result) in std::mem::take(&mut self.calls) {
                 match at <= self.now_ms {
-                    true => self.machines.ended(&call, result, self.now_ms),
+                    true => self.machines.record_call_result(&call, result, self.now_ms),
                     false => self.calls.push((at, call, result)),
                 }
             }
@@ -225,7 +225,7 @@ fn a_lost_machine_is_replaced_and_given_back_unless_it_has_data() {
         let lost = world.nodes["machine-2"][0];
         let waiting: Vec<_> = world.toy.status.map.groups_of(lost).map(|(pg, _)| pg).collect();
         let waiting = if has_data { waiting } else { vec![] };
-        world.toy.status.cut_off = vec![CutOff { node: lost, since_ms: 0, waiting }];
+        world.toy.status.cut_off = vec![UnreachableNode { node: lost, since_ms: 0, waiting }];
         world.run(100);
         assert_eq!(world.started.len(), 2, "most machines are back soon");
         world.run(50);
@@ -263,7 +263,8 @@ fn while_stops_fail_few_machines_start() {
 #[test]
 fn machines_that_cant_be_stopped_count_against_the_maximum() {
     let mut world = World::new(1);
-    world.toy.status.sizing = Some((Sizing { max: 1, ..Sizing::default() }, String::new()));
+    world.toy.status.sizing =
+        Some((SizingLimits { max: 1, ..SizingLimits::default() }, String::new()));
     (world.start, world.stop_works) = (Start::FailsLate, false);
     world.run(600);
     assert_eq!(world.nodes.len(), 1);

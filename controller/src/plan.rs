@@ -20,14 +20,14 @@
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState};
-use ebb_metaplane_protocol::admin::CutOff;
-use ebb_metaplane_protocol::job::CUT_OFF_WAIT_MS;
+use ebb_metaplane_protocol::admin::UnreachableNode;
+use ebb_metaplane_protocol::job::UNREACHABLE_NODE_WAIT_MS;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use std::cmp::Reverse;
 
 /// Maximum age of a data node's last heartbeat for the node to count as alive. Only live nodes are
 /// activated.
-pub const SILENT_MS_MAX: u64 = 5_000;
+pub const HEARTBEAT_AGE_MS_MAX: u64 = 5_000;
 /// A spare (a data node that an operator started, and that is still `Joining`) is removed from the
 /// cluster map when it has been unreachable for this long.
 const SPARE_SILENCE_MS_MAX: u64 = 60_000;
@@ -40,7 +40,7 @@ pub struct NodeProcess {
     /// The id under which the node registered; `None` before that.
     pub node: Option<NodeId>,
     /// Ids that the node had with earlier stores, which are lost.
-    pub former: Vec<NodeId>,
+    pub former_node_ids: Vec<NodeId>,
     /// The process has been restarted before, and is not running now.
     pub has_failed: bool,
     /// The node's priority: nodes of a lower rank are activated first, and drained last. In
@@ -51,11 +51,15 @@ pub struct NodeProcess {
 /// Lists the registered data nodes of a medium for the planner, when their processes run on other
 /// machines. Unreachable active nodes are left out: they may be lost for good, and must not make
 /// their replacements look like a surplus.
-pub fn registered(status: &ClusterStatus, medium: Medium) -> Vec<NodeProcess> {
+pub fn registered_nodes(status: &ClusterStatus, medium: Medium) -> Vec<NodeProcess> {
     let process = |n: &NodeInfo| NodeProcess {
         name: format!("{}:{}", n.host, n.id),
         node: Some(n.id),
-        former: status.named(status.name_of(n.id)).into_iter().filter(|id| *id < n.id).collect(),
+        former_node_ids: status
+            .nodes_named(status.name_of(n.id))
+            .into_iter()
+            .filter(|id| *id < n.id)
+            .collect(),
         has_failed: false,
         rank: 0,
     };
@@ -81,9 +85,9 @@ pub enum Action {
 
 /// Returns the next admin calls for a cluster whose data nodes run on other machines, and aren't
 /// started or stopped by this controller. A node that is `Gone` exits by itself.
-pub fn plan_elsewhere(status: &ClusterStatus) -> Vec<AdminCall> {
+pub fn plan_for_remote_nodes(status: &ClusterStatus) -> Vec<AdminCall> {
     let calls =
-        plan(status, &registered(status, Medium::Device)).into_iter().filter_map(|action| {
+        plan(status, &registered_nodes(status, Medium::Device)).into_iter().filter_map(|action| {
             match action {
                 _ if drained_spare(status, &action).is_some() => None,
                 Action::Admin(call) => Some(call),
@@ -96,9 +100,10 @@ pub fn plan_elsewhere(status: &ClusterStatus) -> Vec<AdminCall> {
 /// Returns the next actions for a cluster whose memory nodes are started by operators. All
 /// registered memory nodes count as desired.
 pub fn plan(status: &ClusterStatus, devices: &[NodeProcess]) -> Vec<Action> {
-    let memory = registered(status, Medium::Memory);
+    let memory = registered_nodes(status, Medium::Memory);
     let mut actions = plan_with_memory(status, devices, &memory, memory.len());
-    actions.retain(|a| !drained_spare(status, a).is_some_and(|node| status.map.is_in_memory(node)));
+    actions
+        .retain(|a| !drained_spare(status, a).is_some_and(|node| status.map.is_memory_node(node)));
     actions
 }
 
@@ -138,7 +143,7 @@ pub fn plan_with_memory(
     }
     let is_asleep = status.desired_nodes == 0 && status.wake_nodes > 0;
     if status.wake_wanted && is_asleep && status.sizing.is_none() {
-        actions.push(Action::Admin(AdminCall::SetDesired { nodes: status.wake_nodes }));
+        actions.push(Action::Admin(AdminCall::SetDesiredNodes { nodes: status.wake_nodes }));
         return actions;
     }
     let desired = status.desired_nodes as usize;
@@ -156,12 +161,12 @@ fn heartbeat_age_ms(status: &ClusterStatus, node: NodeId) -> Option<u64> {
     status.nodes.iter().find(|n| n.node == node).and_then(|n| n.heartbeat_age_ms)
 }
 
-pub(crate) fn cut_off(status: &ClusterStatus, node: NodeId) -> Option<&CutOff> {
+pub(crate) fn cut_off(status: &ClusterStatus, node: NodeId) -> Option<&UnreachableNode> {
     status.cut_off.iter().find(|c| c.node == node)
 }
 
 pub(crate) fn is_node_alive(status: &ClusterStatus, node: NodeId) -> bool {
-    heartbeat_age_ms(status, node).is_some_and(|age| age <= SILENT_MS_MAX)
+    heartbeat_age_ms(status, node).is_some_and(|age| age <= HEARTBEAT_AGE_MS_MAX)
         && cut_off(status, node).is_none()
 }
 
@@ -172,7 +177,7 @@ fn plan_medium(
     processes: &[NodeProcess],
     desired: usize,
 ) -> Vec<Action> {
-    let (status, mut actions) = (&status.only(medium), Vec::new());
+    let (status, mut actions) = (&status.with_only_medium(medium), Vec::new());
     let state = |n: NodeId| status.map.node(n).map(|n| n.state);
     let set = |node, state| Action::Admin(AdminCall::SetNodeState { node, state });
     let has_process = |node: NodeId| processes.iter().any(|p| p.node == Some(node));
@@ -182,7 +187,8 @@ fn plan_medium(
     // Unreachable nodes don't count towards the desired number (R100). If active nodes are missing,
     // reactivate draining nodes first, because they still have data. Then activate new nodes.
     let mut active = nodes_in(status, NodeState::Active);
-    let is_replaced = |node| processes.iter().any(|p| p.node.is_some() && p.former.contains(&node));
+    let is_replaced =
+        |node| processes.iter().any(|p| p.node.is_some() && p.former_node_ids.contains(&node));
     active.retain(|node| has_process(*node) || !is_cut_off(*node) && !is_replaced(*node));
     let missing = desired.saturating_sub(active.iter().filter(|node| !is_cut_off(**node)).count());
     let mut draining = nodes_in(status, NodeState::Draining);
@@ -216,7 +222,7 @@ fn plan_medium(
         has_process(n.id)
             || !is_node_alive(status, n.id)
                 && (n.state == NodeState::Joining
-                    || processes.iter().any(|p| p.former.contains(&n.id)))
+                    || processes.iter().any(|p| p.former_node_ids.contains(&n.id)))
     };
     let is_needless = missing == 0 && status.map.nodes.iter().all(is_accounted_for);
     // Count the processes that count towards the desired number of nodes: those that are running or
@@ -226,7 +232,9 @@ fn plan_medium(
         let stop = || Action::StopNode(p.name.clone());
         match p.node.map(|node| (node, state(node))) {
             // A surplus node that never came up must not be restarted for ever.
-            None if is_needless && p.has_failed && p.former.is_empty() => actions.push(stop()),
+            None if is_needless && p.has_failed && p.former_node_ids.is_empty() => {
+                actions.push(stop())
+            }
             None if is_needless && medium == Medium::Memory && desired == 0 => actions.push(stop()),
             None | Some((_, Some(NodeState::Active | NodeState::Joining))) => staying += 1,
             Some((node, Some(NodeState::Draining))) => {
@@ -245,10 +253,10 @@ fn plan_medium(
     }
     for c in &status.cut_off {
         if can_remove_lost_node(status, processes, c.node) {
-            actions.push(Action::Admin(AdminCall::Forget { node: c.node }));
+            actions.push(Action::Admin(AdminCall::ForgetNode { node: c.node }));
         }
         let may_hold_jobs =
-            status.jobs.jobs > 0 && !c.waiting.is_empty() && c.since_ms < CUT_OFF_WAIT_MS;
+            status.jobs.jobs > 0 && !c.waiting.is_empty() && c.since_ms < UNREACHABLE_NODE_WAIT_MS;
         if may_hold_jobs && is_replaced(c.node) {
             actions.push(Action::Admin(AdminCall::StoreLost { node: c.node }));
         }
@@ -270,7 +278,7 @@ fn can_remove_lost_node(status: &ClusterStatus, processes: &[NodeProcess], node:
     // unregistered process may still turn out to be this node.
     let orphaned = is(NodeState::Joining)
         && processes.iter().all(|p| p.node.is_some_and(|registered| registered != node));
-    let replaced = processes.iter().any(|p| p.former.contains(&node))
+    let replaced = processes.iter().any(|p| p.former_node_ids.contains(&node))
         && processes.iter().all(|p| p.node != Some(node));
     status.map.groups_of(node).next().is_none() && (draining || replaced || orphaned)
 }
@@ -284,7 +292,7 @@ fn is_fully_drained(status: &ClusterStatus, node: NodeId) -> bool {
     empty
         && report.is_some_and(|r| {
             r.acked_map >= status.map.version.0
-                && r.heartbeat_age_ms.is_some_and(|age| age <= SILENT_MS_MAX)
+                && r.heartbeat_age_ms.is_some_and(|age| age <= HEARTBEAT_AGE_MS_MAX)
                 && r.cores.iter().all(|c| c.dirty_bytes == 0 && c.pins == 0)
         })
 }

@@ -4,8 +4,8 @@ use super::*;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion, PgEntry, PgId};
 use ebb_metaplane_protocol::JobTotals;
-use ebb_metaplane_protocol::admin::{GroupStates, NodeStatus};
-use ebb_metaplane_protocol::placement::spread;
+use ebb_metaplane_protocol::admin::{NodeStatus, PgStateCounts};
+use ebb_metaplane_protocol::placement::assign_unreplicated_groups;
 
 const GROUPS: usize = 64;
 
@@ -20,7 +20,7 @@ pub(crate) fn empty_status(desired: u32) -> ClusterStatus {
         map,
         replicas: 1,
         min_in_sync: 1,
-        groups: GroupStates::default(),
+        groups: PgStateCounts::default(),
         desired_nodes: desired,
         wake_nodes: desired,
         wake_wanted: false,
@@ -107,11 +107,11 @@ impl Toy {
                 }
                 self.status.map.version.0 += 1;
             }
-            AdminCall::SetDesired { nodes } => {
+            AdminCall::SetDesiredNodes { nodes } => {
                 self.status.desired_nodes = nodes;
                 self.status.wake_wanted = false;
             }
-            AdminCall::Forget { node } => {
+            AdminCall::ForgetNode { node } => {
                 assert!(self.status.map.groups_of(node).next().is_none(), "held groups");
                 self.status.map.nodes.retain(|n| n.id != node);
                 self.status.cut_off.retain(|c| c.node != node);
@@ -130,7 +130,7 @@ impl Toy {
                 Action::StartNode(medium) => {
                     let id = self.join(1);
                     let node = self.status.map.nodes.last_mut().expect("it has joined");
-                    node.store = medium.new_store(node.store);
+                    node.store = medium.new_store_id(node.store);
                     let processes = match medium {
                         Medium::Device => &mut self.processes,
                         Medium::Memory => &mut self.memory,
@@ -138,7 +138,7 @@ impl Toy {
                     processes.push(NodeProcess {
                         name: format!("node-{}", id.0),
                         node: Some(id),
-                        former: vec![],
+                        former_node_ids: vec![],
                         has_failed: false,
                         rank: 0,
                     });
@@ -167,7 +167,10 @@ impl Toy {
     fn place(&mut self) -> bool {
         let status = &self.status;
         let is_taker = |n: &&NodeInfo| n.state == NodeState::Active && is_node_alive(status, n.id);
-        let spread = spread(&status.map, &Vec::from_iter(status.map.nodes.iter().filter(is_taker)));
+        let spread = assign_unreplicated_groups(
+            &status.map,
+            &Vec::from_iter(status.map.nodes.iter().filter(is_taker)),
+        );
         let target = |(pg, entry): (PgId, &PgEntry)| {
             let to = Vec::from_iter(spread.get(&pg).copied());
             let may_move = entry.primary().is_none_or(|p| match cut_off(status, p.node) {
@@ -247,9 +250,13 @@ fn a_memory_node_takes_its_pool_and_nothing_else_whenever_the_desired_numbers_ch
         assert_eq!((toy.processes.len(), toy.memory.len()), (nodes, memory), "seed {seed}");
         for (pg, group) in map.groups() {
             let wanted = (nodes > 0).then_some(memory > 0 && pg.0 >= 60);
-            assert_eq!(group.primary().map(|p| map.is_in_memory(p.node)), wanted, "seed {seed}");
+            assert_eq!(group.primary().map(|p| map.is_memory_node(p.node)), wanted, "seed {seed}");
         }
-        assert_eq!(toy.status.misplaced() + toy.status.only(Medium::Device).misplaced(), 0);
+        assert_eq!(
+            toy.status.count_misplaced_groups()
+                + toy.status.with_only_medium(Medium::Device).count_misplaced_groups(),
+            0
+        );
     }
 }
 
@@ -286,9 +293,9 @@ fn a_shrink_taken_back_keeps_its_nodes() {
 fn a_silent_node_stays_in_the_map() {
     let mut toy = Toy::new(3);
     toy.settle();
-    toy.status.nodes[1].heartbeat_age_ms = Some(SILENT_MS_MAX + 1);
+    toy.status.nodes[1].heartbeat_age_ms = Some(HEARTBEAT_AGE_MS_MAX + 1);
     assert_eq!(toy.plan(), []);
-    toy.status.cut_off = vec![CutOff { node: NodeId(2), since_ms: 1, waiting: vec![] }];
+    toy.status.cut_off = vec![UnreachableNode { node: NodeId(2), since_ms: 1, waiting: vec![] }];
     toy.settle();
     assert_eq!((toy.held_by(2), toy.status.map.nodes.len()), (0, 3), "it may come back");
 }
@@ -308,9 +315,9 @@ fn a_process_with_a_new_store_replaces_the_node_it_was() {
     let mut toy = Toy::new(2);
     toy.settle();
     let waiting: Vec<PgId> = toy.status.map.groups_of(NodeId(2)).map(|g| g.0).take(1).collect();
-    toy.status.cut_off = vec![CutOff { node: NodeId(2), since_ms: 1, waiting }];
+    toy.status.cut_off = vec![UnreachableNode { node: NodeId(2), since_ms: 1, waiting }];
     toy.processes[1].node = Some(NodeId(3));
-    toy.processes[1].former = vec![NodeId(2)];
+    toy.processes[1].former_node_ids = vec![NodeId(2)];
     toy.started = 3;
     toy.status.map.nodes.push(NodeInfo {
         id: NodeId(3),
@@ -337,10 +344,10 @@ fn a_node_that_never_began_and_has_no_process_leaves_the_map() {
         ..toy.status.map.nodes[0].clone()
     };
     toy.status.map.nodes.push(stray);
-    toy.status.cut_off = vec![CutOff { node: NodeId(9), since_ms: 1, waiting: vec![] }];
+    toy.status.cut_off = vec![UnreachableNode { node: NodeId(9), since_ms: 1, waiting: vec![] }];
     let known = toy.processes[0].node.take();
     let forgets = |toy: &Toy| {
-        let forget = Action::Admin(AdminCall::Forget { node: NodeId(9) });
+        let forget = Action::Admin(AdminCall::ForgetNode { node: NodeId(9) });
         plan(&toy.status, &toy.processes).contains(&forget)
     };
     assert!(!forgets(&toy), "it may be the process that has not registered yet");
@@ -356,10 +363,10 @@ fn jobs_do_not_wait_for_a_store_that_was_replaced() {
     toy.settle();
     let node = toy.processes[0].node.expect("registered");
     toy.status.jobs.jobs = 1;
-    toy.status.cut_off = vec![CutOff { node, since_ms: 1, waiting: vec![PgId(0)] }];
+    toy.status.cut_off = vec![UnreachableNode { node, since_ms: 1, waiting: vec![PgId(0)] }];
     let lost = Action::Admin(AdminCall::StoreLost { node });
     assert!(!plan(&toy.status, &toy.processes).contains(&lost), "the node may come back");
-    (toy.processes[0].node, toy.processes[0].former) = (Some(NodeId(9)), vec![node]);
+    (toy.processes[0].node, toy.processes[0].former_node_ids) = (Some(NodeId(9)), vec![node]);
     assert!(plan(&toy.status, &toy.processes).contains(&lost));
 }
 
@@ -367,8 +374,8 @@ fn jobs_do_not_wait_for_a_store_that_was_replaced() {
 fn nodes_that_others_start_count_like_those_started_here() {
     let mut toy = Toy::new(2);
     toy.settle();
-    assert_eq!(registered(&toy.status, Medium::Device).len(), 2);
-    let plan_of = |toy: &Toy| plan(&toy.status, &registered(&toy.status, Medium::Device));
+    assert_eq!(registered_nodes(&toy.status, Medium::Device).len(), 2);
+    let plan_of = |toy: &Toy| plan(&toy.status, &registered_nodes(&toy.status, Medium::Device));
     assert!(plan_of(&toy).is_empty(), "there are as many nodes as wanted");
     toy.status.desired_nodes = 3;
     assert_eq!(plan_of(&toy), [Action::StartNode(Medium::Device)], "an operator has to do this");
@@ -386,7 +393,7 @@ fn nodes_that_others_start_count_like_those_started_here() {
         plan_of(toy).iter().any(is_drain)
     };
     assert!(drains(&toy), "there is one node too many");
-    toy.status.cut_off = vec![CutOff { node: NodeId(1), since_ms: 1, waiting: vec![] }];
+    toy.status.cut_off = vec![UnreachableNode { node: NodeId(1), since_ms: 1, waiting: vec![] }];
     assert!(!drains(&toy), "the lost node does not count");
 }
 
@@ -399,17 +406,17 @@ fn an_operators_node_too_many_waits_as_a_spare_and_drains_no_other() {
     let mut toy = Toy::new(2);
     toy.settle();
     let spare = toy.join(1);
-    assert_eq!(plan_elsewhere(&toy.status), []);
+    assert_eq!(plan_for_remote_nodes(&toy.status), []);
     toy.status.desired_nodes = 3;
-    assert_eq!(plan_elsewhere(&toy.status), [set(3, NodeState::Active)]);
+    assert_eq!(plan_for_remote_nodes(&toy.status), [set(3, NodeState::Active)]);
     // It registers, and never sends a heartbeat.
     toy.status.nodes[2].heartbeat_age_ms = None;
     toy.status.desired_nodes = 2;
-    assert_eq!(plan_elsewhere(&toy.status), []);
-    toy.status.cut_off = vec![CutOff { node: spare, since_ms: 1, waiting: vec![] }];
-    assert_eq!(plan_elsewhere(&toy.status), []);
+    assert_eq!(plan_for_remote_nodes(&toy.status), []);
+    toy.status.cut_off = vec![UnreachableNode { node: spare, since_ms: 1, waiting: vec![] }];
+    assert_eq!(plan_for_remote_nodes(&toy.status), []);
     toy.status.cut_off[0].since_ms = SPARE_SILENCE_MS_MAX;
-    assert_eq!(plan_elsewhere(&toy.status), [AdminCall::Forget { node: spare }]);
+    assert_eq!(plan_for_remote_nodes(&toy.status), [AdminCall::ForgetNode { node: spare }]);
 }
 
 #[test]
@@ -428,7 +435,8 @@ fn a_node_that_is_still_starting_leaves_before_a_warm_one() {
 fn a_new_store_joins_before_the_lease_of_the_lost_one_has_ended() {
     let mut toy = Toy::new(1);
     toy.settle();
-    (toy.processes[0].node, toy.processes[0].former) = (Some(toy.join(1)), vec![NodeId(1)]);
+    (toy.processes[0].node, toy.processes[0].former_node_ids) =
+        (Some(toy.join(1)), vec![NodeId(1)]);
     assert_eq!(toy.plan(), [Action::Admin(set(2, NodeState::Active))]);
 }
 
@@ -439,7 +447,7 @@ fn a_dead_node_leaves_before_a_live_one() {
     toy.status.desired_nodes = 1;
     toy.status.nodes[0].heartbeat_age_ms = None;
     assert_eq!(toy.plan(), [], "a new leader doesn't know yet");
-    toy.status.cut_off = vec![CutOff { node: NodeId(1), since_ms: 1, waiting: vec![] }];
+    toy.status.cut_off = vec![UnreachableNode { node: NodeId(1), since_ms: 1, waiting: vec![] }];
     toy.settle();
     assert_eq!((toy.processes.len(), toy.held_by(2)), (1, GROUPS));
 }
@@ -449,7 +457,13 @@ fn a_process_that_never_came_up_is_stopped_when_it_is_not_needed() {
     let mut toy = Toy::new(1);
     toy.settle();
     let name = "node-2".to_owned();
-    toy.processes.push(NodeProcess { name, node: None, former: vec![], has_failed: true, rank: 0 });
+    toy.processes.push(NodeProcess {
+        name,
+        node: None,
+        former_node_ids: vec![],
+        has_failed: true,
+        rank: 0,
+    });
     assert_eq!(toy.plan(), [Action::StopNode("node-2".into())]);
     toy.status.desired_nodes = 2;
     assert_eq!(toy.plan(), []);

@@ -9,7 +9,7 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use crate::plan::{self, Action, cut_off, drained_spare, is_node_alive, registered};
+use crate::plan::{self, Action, cut_off, drained_spare, is_node_alive, registered_nodes};
 use ebb_dataplane_protocol::{Medium, NodeId, NodeState};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ pub struct Pod {
     /// For how long the scheduler has found no machine for the pod, in ms.
     pub unscheduled_ms: u64,
     /// Kubernetes' message about why the pod doesn't run.
-    pub trouble: Option<String>,
+    pub not_running_reason: Option<String>,
 }
 
 /// The state of a pod's PersistentVolumeClaim.
@@ -48,14 +48,14 @@ pub enum Claim {
 /// A snapshot of the data nodes' StatefulSet. It must be read before the cluster status that is
 /// passed to [`Set::plan`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Set {
+pub struct StatefulSetState {
     /// The StatefulSet's name.
     pub name: String,
     /// `spec.replicas`: the desired number of pods.
     pub replicas: u32,
     /// The value that a controller last wrote to `replicas`. If the two differ, a person has scaled
     /// the StatefulSet.
-    pub written: Option<u32>,
+    pub replicas_last_written: Option<u32>,
     /// The pods, by ordinal.
     pub pods: BTreeMap<u32, Pod>,
     /// The pods' claims, by ordinal.
@@ -77,7 +77,7 @@ pub enum Step {
     DeletePod(u32),
 }
 
-impl Set {
+impl StatefulSetState {
     /// The ordinal in the name of a pod or a node.
     pub fn ordinal(&self, name: &str) -> Option<u32> {
         name.strip_prefix(&self.name)?.strip_prefix('-')?.parse().ok()
@@ -89,17 +89,17 @@ impl Set {
         if status.shutting_down {
             return Vec::new();
         }
-        if self.written.is_some_and(|written| written != self.replicas) {
+        if self.replicas_last_written.is_some_and(|written| written != self.replicas) {
             // A person has run `kubectl scale`: treat it like `ebb scale`.
             let nodes = self.replicas;
-            return vec![Step::Admin(AdminCall::SetDesired { nodes }), Step::Scale(nodes)];
+            return vec![Step::Admin(AdminCall::SetDesiredNodes { nodes }), Step::Scale(nodes)];
         }
         let ids = status.map.nodes.iter().map(|n| n.id);
         let nodes = Vec::from_iter(ids.filter_map(|n| Some((self.ordinal(status.name_of(n))?, n))));
         let mut steps =
             Vec::from_iter(self.plan_node_state_changes(status).into_iter().map(Step::Admin));
         let replicas = self.desired_replicas(status, &nodes);
-        if self.written != Some(replicas) {
+        if self.replicas_last_written != Some(replicas) {
             steps.push(Step::Scale(replicas));
         }
         let is_scaled_away = |ordinal: u32| {
@@ -110,7 +110,7 @@ impl Set {
                 && cut_off(status, node).is_some()
                 && !has_groups(status, node)
             {
-                steps.push(Step::Admin(AdminCall::Forget { node }));
+                steps.push(Step::Admin(AdminCall::ForgetNode { node }));
             }
         }
         for (&ordinal, claim) in &self.claims {
@@ -134,7 +134,7 @@ impl Set {
     /// Returns the admin calls that activate, drain and remove data nodes. A new node that isn't
     /// needed stays `Joining` until its pod is removed.
     fn plan_node_state_changes(&self, status: &ClusterStatus) -> Vec<AdminCall> {
-        let mut processes = registered(status, Medium::Device);
+        let mut processes = registered_nodes(status, Medium::Device);
         for p in &mut processes {
             p.rank = p.node.and_then(|node| self.ordinal(status.name_of(node))).unwrap_or(0);
         }
@@ -194,7 +194,11 @@ impl Set {
     /// Returns a warning for the operator about each pod that doesn't run.
     pub fn warnings(&self) -> Vec<String> {
         let warn = |(ordinal, pod): (&u32, &Pod)| {
-            Some(format!("the pod {}-{ordinal} doesn't run: {}", self.name, pod.trouble.as_ref()?))
+            Some(format!(
+                "the pod {}-{ordinal} doesn't run: {}",
+                self.name,
+                pod.not_running_reason.as_ref()?
+            ))
         };
         self.pods.iter().filter_map(warn).collect()
     }

@@ -3,19 +3,20 @@
 
 use super::*;
 use crate::plan::tests::Toy;
-use ebb_metaplane_protocol::admin::CutOff;
+use ebb_metaplane_protocol::admin::UnreachableNode;
 use proptest::prelude::*;
 
 struct World {
     toy: Toy,
-    set: Set,
+    set: StatefulSetState,
     /// The node whose store is on each volume.
     stores: BTreeMap<u32, NodeId>,
 }
 
 impl World {
     fn new(nodes: u32) -> Self {
-        let set = Set { name: "data".into(), replicas: 1, ..Set::default() };
+        let set =
+            StatefulSetState { name: "data".into(), replicas: 1, ..StatefulSetState::default() };
         let mut world = Self { toy: Toy::new(nodes), set, stores: BTreeMap::new() };
         world.settle();
         world
@@ -29,7 +30,7 @@ impl World {
                     for at in n..self.set.replicas {
                         assert!(!self.holds(at), "I8: pod {at} goes before its drain");
                     }
-                    (self.set.replicas, self.set.written) = (n, Some(n));
+                    (self.set.replicas, self.set.replicas_last_written) = (n, Some(n));
                 }
                 Step::DeleteClaim(at) => {
                     assert!(!self.holds(at), "I8: the volume {at} has groups");
@@ -52,7 +53,7 @@ impl World {
         if let Some(&node) = node.filter(|node| status.map.node(**node).is_some()) {
             let waiting = status.map.groups_of(node).map(|(pg, _)| pg).collect();
             status.cut_off.retain(|c| c.node != node);
-            status.cut_off.push(CutOff { node, since_ms: 0, waiting });
+            status.cut_off.push(UnreachableNode { node, since_ms: 0, waiting });
         }
     }
 

@@ -157,7 +157,7 @@ impl Process {
 
     /// Starts the process, unless it is running or in its backoff. Returns whether it was started
     /// now.
-    pub fn ensure(&mut self, layout: &Layout, spec: &CommandSpec) -> Result<bool, Error> {
+    pub fn ensure_running(&mut self, layout: &Layout, spec: &CommandSpec) -> Result<bool, Error> {
         if self.check() || self.next_start_at.is_some_and(|t| Instant::now() < t) {
             return Ok(false);
         }
@@ -262,13 +262,13 @@ ctypes.CDLL(None).pthread_exit(0)";
     async fn a_killed_process_is_noticed_and_restarted() {
         let (_dir, layout) = layout();
         let mut p = Process::adopt(&layout, "x");
-        assert!(p.ensure(&layout, &sleeper()).expect("starts"));
-        assert!(!p.ensure(&layout, &sleeper()).expect("runs already"));
+        assert!(p.ensure_running(&layout, &sleeper()).expect("starts"));
+        assert!(!p.ensure_running(&layout, &sleeper()).expect("runs already"));
         let first = p.pid().expect("runs");
         kill(first, Signal::SIGKILL).expect("killed");
         let deadline = Instant::now() + Duration::from_secs(10);
         while p.pid() == Some(first) || p.pid().is_none() {
-            p.ensure(&layout, &sleeper()).expect("restarts");
+            p.ensure_running(&layout, &sleeper()).expect("restarts");
             assert!(Instant::now() < deadline);
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
@@ -281,12 +281,12 @@ ctypes.CDLL(None).pthread_exit(0)";
     async fn a_new_controller_takes_the_running_process_over() {
         let (_dir, layout) = layout();
         let mut first = Process::adopt(&layout, "x");
-        first.ensure(&layout, &sleeper()).expect("starts");
+        first.ensure_running(&layout, &sleeper()).expect("starts");
         let pid = first.pid();
         drop(first);
         let mut second = Process::adopt(&layout, "x");
         assert_eq!(second.pid(), pid);
-        assert!(!second.ensure(&layout, &sleeper()).expect("nothing to start"));
+        assert!(!second.ensure_running(&layout, &sleeper()).expect("nothing to start"));
         second.stop(&layout, Duration::from_secs(5)).await;
     }
 

@@ -32,7 +32,7 @@ pub fn command(program: impl AsRef<Path>) -> Command {
 /// ([`OWN`]).
 ///
 /// Processes of other users are ignored: root must not run a program that a user has chosen.
-pub fn of_cluster(layout: &Layout) -> Option<PathBuf> {
+pub fn program_of_cluster(layout: &Layout) -> Option<PathBuf> {
     let files = std::fs::read_dir(layout.dir().join("run")).ok()?.flatten();
     let names = files.filter_map(|file| {
         Some(file.file_name().into_string().ok()?.strip_suffix(".pid")?.to_owned())

@@ -5,13 +5,13 @@ use crate::error::ControllerError as Error;
 use crate::exec::Exec;
 use crate::layout::{Endpoints, Layout, write_atomically};
 use crate::local::{Launch, LocalCluster};
-use crate::plan::{Action, limit_starts, plan_elsewhere, plan_with_memory};
+use crate::plan::{Action, limit_starts, plan_for_remote_nodes, plan_with_memory};
 use crate::process;
 use crate::size::{Limit, Recommendation};
 use crate::sizer::{NodeSupply, Sizer};
 use ebb_dataplane_protocol::auth::Role as PeerRole;
 use ebb_dataplane_protocol::{MapVersion, Medium};
-use ebb_metaplane_protocol::admin::Sizing;
+use ebb_metaplane_protocol::admin::SizingLimits;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{Identity, MetaClient};
@@ -231,10 +231,10 @@ async fn run_iteration<L: Launch>(
         let nodes = cluster.config.nodes;
         let call = match cluster.config.automatic {
             true => AdminCall::Resize { nodes, reason: "the cluster is new".into() },
-            false => AdminCall::SetDesired { nodes },
+            false => AdminCall::SetDesiredNodes { nodes },
         };
         if cluster.config.automatic {
-            admin(meta, AdminCall::Size(Sizing::default())).await?;
+            admin(meta, AdminCall::EnableAutoSizing(SizingLimits::default())).await?;
         }
         admin(meta, call.clone()).await?;
         return Ok(IterationSummary {
@@ -244,7 +244,7 @@ async fn run_iteration<L: Launch>(
     }
     let machine_max = MachineCapacity::measure(&cluster.layout).max_nodes(&cluster.config);
     if !status.shutting_down {
-        let status = status.only(Medium::Device);
+        let status = status.with_only_medium(Medium::Device);
         let elsewhere = status.map.nodes.iter().map(|n| n.capacity_bytes).min();
         let processors = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
         let unlimited = (u32::MAX, Limit::Max);
@@ -270,7 +270,7 @@ async fn run_iteration<L: Launch>(
         };
         // The nodes' counters keep rising while this process is stalled, so the sizer's clock must
         // include the stalls.
-        let machine_ms = now_ms + ebb_rpc::awake::stalled().as_millis() as u64;
+        let machine_ms = now_ms + ebb_rpc::awake::total_stall_time().as_millis() as u64;
         if let Some(desired) = sizer.recommend(&status, supply, machine_ms) {
             resize(meta, &status, desired).await?;
         }
@@ -287,7 +287,7 @@ async fn run_iteration<L: Launch>(
     }
     let [devices, memory] = [Medium::Device, Medium::Memory].map(|m| cluster.node_processes(m));
     let actions = if cluster.config.tuning.nodes_elsewhere {
-        plan_elsewhere(&status).into_iter().map(Action::Admin).collect()
+        plan_for_remote_nodes(&status).into_iter().map(Action::Admin).collect()
     } else {
         let desired = cluster.desired_memory_nodes(status.jobs.latency_sensitive, now_ms);
         let mut warnings = cluster.failures();
@@ -302,7 +302,7 @@ async fn run_iteration<L: Launch>(
         let starting = devices.iter().filter(|p| p.node.is_none()).count();
         limit_starts(&mut actions, STARTING_NODES_MAX.saturating_sub(starting));
         if warnings != status.controller_warnings {
-            admin(meta, AdminCall::Warn(warnings)).await?;
+            admin(meta, AdminCall::SetWarnings(warnings)).await?;
         }
         actions
     };
@@ -346,7 +346,7 @@ async fn run_iteration_with_exec(
     exec.poll_calls(&addresses, now_ms)?;
     let warnings = exec.machines.warnings(status);
     if warnings != status.controller_warnings {
-        calls.push(AdminCall::Warn(warnings));
+        calls.push(AdminCall::SetWarnings(warnings));
     }
     for call in calls {
         tracing::info!(?call, "carrying out");
@@ -383,7 +383,7 @@ pub async fn status(meta: &MetaClient) -> Result<ClusterStatus, Error> {
 
 /// Like [`status`], with the given timeout.
 pub async fn status_within(meta: &MetaClient, timeout: Duration) -> Result<ClusterStatus, Error> {
-    match admin_within(meta, AdminCall::Status, timeout).await? {
+    match admin_call_with_timeout(meta, AdminCall::Status, timeout).await? {
         AdminReply::Status(status) => Ok(*status),
         other => Err(unexpected_reply_error(&other)),
     }
@@ -391,11 +391,11 @@ pub async fn status_within(meta: &MetaClient, timeout: Duration) -> Result<Clust
 
 /// Sends a call to the metadata plane, with the usual timeout.
 pub async fn admin(meta: &MetaClient, call: AdminCall) -> Result<AdminReply, Error> {
-    admin_within(meta, call, CALL_TIMEOUT).await
+    admin_call_with_timeout(meta, call, CALL_TIMEOUT).await
 }
 
 /// Like [`admin`], with the given timeout.
-pub async fn admin_within(
+pub async fn admin_call_with_timeout(
     meta: &MetaClient,
     call: AdminCall,
     timeout: Duration,

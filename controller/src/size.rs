@@ -124,7 +124,7 @@ pub struct Sample {
     /// The time that requests queue for a node's processor or device, divided by their service
     /// time; 0 without requests. Waiting for S3, or for a moving group, doesn't count, because more
     /// nodes wouldn't shorten it.
-    pub wait: f64,
+    pub queue_time_ratio: f64,
     /// Bytes that can't be evicted: dirty data, pinned data, and the ephemeral data of jobs. At
     /// least `pressure_permille` of the capacity.
     pub unevictable_bytes: u64,
@@ -400,7 +400,7 @@ impl SizingInputs<'_> {
             if speed > SATURATED_UTILIZATION * f64::from(s.active) {
                 let reason = Reason::Busy { active: s.active, speed, nodes };
                 need = need.max_by_nodes(Recommendation { nodes, reason });
-            } else if finite(s.wait) > SATURATED_WAIT_RATIO && settled() {
+            } else if finite(s.queue_time_ratio) > SATURATED_WAIT_RATIO && settled() {
                 let reason = Reason::Waits { active: s.active, nodes };
                 need = need.max_by_nodes(Recommendation { nodes, reason });
             }
@@ -461,11 +461,11 @@ impl SizingInputs<'_> {
         // needs its cache.
         let (mut speed, mut wait, mut hits, mut ghost) = (0.0_f64, 0.0_f64, 0, 0);
         for s in past {
-            if !s.speed.is_finite() || !s.wait.is_finite() {
+            if !s.speed.is_finite() || !s.queue_time_ratio.is_finite() {
                 return self.keep_current_count(Reason::Unknown);
             }
             speed = speed.max(s.speed);
-            wait = wait.max(s.wait);
+            wait = wait.max(s.queue_time_ratio);
             hits = hits.max(s.hit_bytes_per_s);
             ghost = ghost.max(s.ghost_bytes_per_s);
         }
@@ -674,7 +674,7 @@ impl History {
                 self.samples.clear();
             } else if sample.at_ms / 1000 == last.at_ms / 1000 {
                 sample.speed = sample.speed.max(last.speed);
-                sample.wait = sample.wait.max(last.wait);
+                sample.queue_time_ratio = sample.queue_time_ratio.max(last.queue_time_ratio);
                 self.samples.pop();
             }
         }

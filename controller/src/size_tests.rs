@@ -73,7 +73,7 @@ impl Case {
         let speed = rng.uniform(nodes);
         let unevictable_bytes = rng.bytes(1.2 * nodes * cap);
         let last = Sample {
-            wait: if rng.below(8) == 0 { rng.uniform(2.0) } else { 0.0 },
+            queue_time_ratio: if rng.below(8) == 0 { rng.uniform(2.0) } else { 0.0 },
             unevictable_bytes,
             dirty_bytes: rng.bytes(unevictable_bytes as f64),
             clean_bytes: rng.bytes((nodes * cap - unevictable_bytes as f64).max(0.0)),
@@ -151,7 +151,7 @@ impl Toy {
         self.history.push(Sample {
             at_ms: self.now_ms,
             speed: if asleep { WAKE_LOAD } else { mean(|m| m.0) },
-            wait: mean(|m| m.1),
+            queue_time_ratio: mean(|m| m.1),
             desired: self.desired,
             active: self.active,
             ..Sample::default()
@@ -202,7 +202,7 @@ fn more_load_or_one_more_job_never_means_fewer_nodes() {
                 for s in &mut more.samples {
                     match signal {
                         1 => s.speed *= faster,
-                        2 => s.wait += 0.3,
+                        2 => s.queue_time_ratio += 0.3,
                         3 => s.unevictable_bytes = grows(s.unevictable_bytes),
                         4 => s.hit_bytes_per_s = grows(s.hit_bytes_per_s),
                         5 => s.ghost_bytes_per_s = grows(s.ghost_bytes_per_s),
@@ -377,7 +377,7 @@ fn invalid_samples_never_remove_a_node() {
             let mut case = case.clone();
             case.samples[at].speed = wrong;
             assert_eq!(case.nodes(), 3, "speed {wrong}");
-            case.samples[at] = Sample { wait: wrong, ..idle };
+            case.samples[at] = Sample { queue_time_ratio: wrong, ..idle };
             case.samples[at].at_ms = at as u64 * 1000;
             assert_eq!(case.nodes(), 3, "wait {wrong}");
         }
@@ -442,7 +442,7 @@ fn reasons_are_sentences_with_numbers() {
         QUICK,
         9,
         7,
-        Sample { wait: 0.8, ..two },
+        Sample { queue_time_ratio: 0.8, ..two },
         "requests wait for 2 nodes, so 7 nodes are wanted",
     );
     says(

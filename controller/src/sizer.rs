@@ -2,7 +2,7 @@
 //! [`crate::size`] how many data nodes there should be.
 
 use crate::size::{History, Job, Limit, Policy, Recommendation, Sample, WAKE_LOAD, recommend};
-use ebb_dataplane_protocol::control::{CoreStats, JOBS_PERMILLE_MAX};
+use ebb_dataplane_protocol::control::{CoreStats, JOB_WRITES_PRESSURE_PERMILLE_MAX};
 use ebb_dataplane_protocol::{NodeId, NodeState};
 use ebb_metaplane_protocol::admin::NodeStatus;
 use ebb_metaplane_protocol::{ClusterStatus, JobTotals};
@@ -231,12 +231,12 @@ impl Sizer {
         let is_settled = past_samples.len() >= SAMPLES_UNTIL_SETTLED
             && past_samples.iter().rev().take(SAMPLES_UNTIL_SETTLED).all(is_same)
             && status.moves.is_empty()
-            && status.misplaced() == 0;
+            && status.count_misplaced_groups() == 0;
         let pressure_bytes = if is_settled {
             let fullest = cores().map(|(_, core)| core.pressure_permille).max().unwrap_or(0);
             // If the fullest core makes jobs wait for space, their further demand is unknown.
             // Assume that they need the space of one more node.
-            let jobs_wait = status.jobs.jobs > 0 && fullest >= JOBS_PERMILLE_MAX;
+            let jobs_wait = status.jobs.jobs > 0 && fullest >= JOB_WRITES_PRESSURE_PERMILLE_MAX;
             let unseen = node_bytes(status).filter(|_| jobs_wait).unwrap_or(0);
             sum(|c| c.capacity_bytes) / 1000 * u64::from(fullest) + unseen
         } else {
@@ -246,7 +246,7 @@ impl Sizer {
         let sample = Sample {
             at_ms: now_ms,
             speed: if active == 0 && status.wake_wanted { WAKE_LOAD } else { speed },
-            wait: wait / f64::from(active.max(1)),
+            queue_time_ratio: wait / f64::from(active.max(1)),
             unevictable_bytes: if dirty == 0 { 0 } else { dirty.max(pressure_bytes) },
             dirty_bytes: dirty,
             clean_bytes: sum(|c| c.clean_bytes),
@@ -329,7 +329,7 @@ mod tests {
     use super::*;
     use crate::plan::tests::empty_status;
     use ebb_dataplane_protocol::{NodeInfo, PgId};
-    use ebb_metaplane_protocol::admin::Sizing;
+    use ebb_metaplane_protocol::admin::SizingLimits;
 
     const NODE: u64 = 1 << 30;
     const SUPPLY: NodeSupply = NodeSupply {
@@ -356,7 +356,7 @@ mod tests {
     }
 
     impl Toy {
-        fn new(sizing: Sizing) -> Self {
+        fn new(sizing: SizingLimits) -> Self {
             let mut status = empty_status(0);
             status.sizing = Some((sizing, String::new()));
             let mut toy = Self {
@@ -436,7 +436,7 @@ mod tests {
 
     #[test]
     fn load_brings_nodes_and_rest_takes_them_away() {
-        let mut toy = Toy::new(Sizing::default());
+        let mut toy = Toy::new(SizingLimits::default());
         assert!((3..=4).contains(&toy.run(20, 2.0)), "{}", toy.status.desired_nodes);
         assert_eq!(toy.run(30, 0.3), 1, "the load fits on one");
         assert_eq!(toy.run(200, 0.0), 1, "the last one stays for a while");
@@ -450,7 +450,7 @@ mod tests {
 
     #[test]
     fn data_of_jobs_brings_nodes_up_to_the_maximum_also_without_s3() {
-        let mut toy = Toy::new(Sizing { max: 3, ..Sizing::default() });
+        let mut toy = Toy::new(SizingLimits { max: 3, ..SizingLimits::default() });
         toy.status.jobs.jobs = 1;
         let fill = |toy: &mut Toy| {
             for core in toy.status.nodes.iter_mut().flat_map(|n| &mut n.cores) {
@@ -467,18 +467,18 @@ mod tests {
 
     #[test]
     fn a_job_that_waits_for_room_gets_two_nodes_at_once() {
-        let mut toy = Toy::new(Sizing::default());
+        let mut toy = Toy::new(SizingLimits::default());
         toy.status.jobs.jobs = 1;
         assert_eq!(toy.run(10, 0.0), 1);
         let core = &mut toy.status.nodes[0].cores[0];
         (core.capacity_bytes, core.dirty_bytes) = (NODE, NODE / 10 * 9);
-        core.pressure_permille = JOBS_PERMILLE_MAX;
+        core.pressure_permille = JOB_WRITES_PRESSURE_PERMILLE_MAX;
         assert_eq!([toy.run(1, 0.0), toy.run(3, 0.0)], [3, 3]);
     }
 
     #[test]
     fn dirty_data_with_two_copies_has_two_nodes_or_none() {
-        let mut toy = Toy::new(Sizing::default());
+        let mut toy = Toy::new(SizingLimits::default());
         toy.status.replicas = 2;
         assert_eq!(toy.run(60, 0.3), 2);
         toy.status.jobs.jobs = 1;
@@ -494,7 +494,7 @@ mod tests {
     fn a_job_that_announces_its_load_gets_nodes_before_it_has_it() {
         let speed = 10 * ASSUMED_NODE_BYTES_PER_S / 4;
         for (start_ms, nodes) in [(60_000, 3), (2_000, 1)] {
-            let mut toy = Toy::new(Sizing::default());
+            let mut toy = Toy::new(SizingLimits::default());
             toy.start_ms = Some(start_ms);
             assert_eq!(toy.run(60, 0.1), 1);
             toy.status.jobs = JobTotals {
@@ -511,7 +511,7 @@ mod tests {
 
     #[test]
     fn nodes_come_for_requests_that_wait_and_for_a_cache_that_is_too_small() {
-        let mut toy = Toy::new(Sizing::default());
+        let mut toy = Toy::new(SizingLimits::default());
         assert_eq!(toy.run(20, 0.5), 1);
         // Other programs have the processor for half of the time.
         toy.wait_ms = 400;
@@ -526,7 +526,7 @@ mod tests {
     #[test]
     fn a_light_load_on_a_busy_machine_brings_no_node() {
         for (own_machines, wait_ms) in [(false, 900), (true, 200)] {
-            let mut toy = Toy::new(Sizing::default());
+            let mut toy = Toy::new(SizingLimits::default());
             (toy.own_machines, toy.wait_ms) = (own_machines, wait_ms);
             assert_eq!((0..60).map(|_| toy.run(1, 0.05)).max(), Some(1));
         }
@@ -535,7 +535,7 @@ mod tests {
     #[test]
     fn a_full_device_brings_nodes_that_have_other_devices() {
         for (own_machines, nodes) in [(true, 4), (false, 1)] {
-            let mut toy = Toy::new(Sizing::default());
+            let mut toy = Toy::new(SizingLimits::default());
             (toy.own_machines, toy.device_ms) = (own_machines, 980);
             assert_eq!(toy.run(4, 0.2), nodes);
         }
@@ -545,7 +545,7 @@ mod tests {
     fn a_slow_node_makes_more_nodes_and_no_others_come_and_go() {
         for tenths in 1..40 {
             let load = f64::from(tenths) / 10.0;
-            let mut toy = Toy::new(Sizing::default());
+            let mut toy = Toy::new(SizingLimits::default());
             toy.slow = 2.0;
             let nodes = toy.run(120, load);
             let after: Vec<u32> = (0..300).map(|_| toy.run(1, load)).collect();
@@ -556,7 +556,7 @@ mod tests {
 
     #[test]
     fn a_controller_that_slept_takes_no_old_work_for_load() {
-        let mut toy = Toy::new(Sizing { min: 2, ..Sizing::default() });
+        let mut toy = Toy::new(SizingLimits { min: 2, ..SizingLimits::default() });
         assert_eq!(toy.run(60, 0.8), 2);
         // The nodes go on for a minute.
         (0..60).for_each(|_| toy.work(0.8));
@@ -565,7 +565,7 @@ mod tests {
 
     #[test]
     fn limits_hold_and_a_person_ends_it() {
-        let mut toy = Toy::new(Sizing { min: 2, max: 3, dry_run: false });
+        let mut toy = Toy::new(SizingLimits { min: 2, max: 3, dry_run: false });
         assert_eq!(toy.run(20, 9.0), 3);
         assert_eq!(toy.run(400, 0.0), 2);
         toy.status.sizing = None;
@@ -574,7 +574,7 @@ mod tests {
 
     #[test]
     fn a_full_node_brings_more_though_others_have_room() {
-        let mut toy = Toy::new(Sizing::default());
+        let mut toy = Toy::new(SizingLimits::default());
         toy.resize(2);
         for (node, pressure) in toy.status.nodes.iter_mut().zip([900, 300]) {
             let core = &mut node.cores[0];
@@ -592,7 +592,7 @@ mod tests {
 
     #[test]
     fn dirty_data_keeps_its_nodes_while_s3_is_away() {
-        let mut toy = Toy::new(Sizing::default());
+        let mut toy = Toy::new(SizingLimits::default());
         toy.resize(3);
         for node in &mut toy.status.nodes {
             node.cores[0].dirty_bytes = 100 << 20;

@@ -36,7 +36,7 @@ pub fn process_name(id: u64) -> String {
 
 impl Voters {
     /// Creates the list of initial voters of a new Raft group, one for each port.
-    pub fn found(ports: &[u16]) -> Self {
+    pub fn bootstrap(ports: &[u16]) -> Self {
         let voters: Vec<Voter> =
             (1..).zip(ports).map(|(id, port)| Voter { id, port: *port, join: false }).collect();
         Self { next: voters.len() as u64 + 1, voters }
@@ -97,7 +97,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("tempdir");
         let layout = Layout::new(dir.path());
         assert_eq!(Voters::load(&layout).expect("no file"), None);
-        let mut voters = Voters::found(&[7001, 7002, 7003]);
+        let mut voters = Voters::bootstrap(&[7001, 7002, 7003]);
         let fourth = voters.add(7004, 3);
         assert_eq!((fourth.id, fourth.join), (4, true));
         voters.voters.retain(|v| v.id != 4);

@@ -523,7 +523,7 @@ impl PreparedDeviceFile {
         // If the file has regions that were never written, start a thread that fills them with
         // zeros. This is the case if the file is new, or if an earlier run was interrupted.
         let hole = file.first_hole(store.geometry().data_start());
-        if let Some(unwritten) = hole.and_then(|at| store.leave_unwritten(at)) {
+        if let Some(unwritten) = hole.and_then(|at| store.reserve_for_zero_fill(at)) {
             let filler = file.zero_filler();
             let thread = std::thread::Builder::new().name(format!("zeros-{}", identity.core));
             let started = thread.spawn(move || write_zeros(&filler, &unwritten));

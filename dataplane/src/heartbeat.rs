@@ -87,7 +87,7 @@ pub(crate) async fn register(
 ) -> Result<RegistrationReply, HeartbeatError> {
     let request = Request::Node(NodeCall::Register {
         store: who.store_id,
-        known_as: who.known_node_id,
+        stored_node_id: who.known_node_id,
         name: who.name.clone(),
         host: who.host.clone(),
         ports: who.ports.clone(),
@@ -188,8 +188,8 @@ impl Heartbeat {
             let sent_ms = clock::now_ms();
             let request = Request::Node(self.build_request());
             match self.meta.call(&request, HEARTBEAT_TIMEOUT).await {
-                Ok(Response::Node(Ok(NodeReply::Lease { lease_ms, map, stop, sessions }))) => {
-                    if stop {
+                Ok(Response::Node(Ok(NodeReply::Lease { lease_ms, map, must_stop, sessions }))) => {
+                    if must_stop {
                         return HeartbeatError::Superseded;
                     }
                     if let Some(map) = map.filter(|m| m.version > self.map.version) {
@@ -229,7 +229,7 @@ impl Heartbeat {
             // A node that is leaving the cluster acks a new cluster map at once, because its
             // removal waits for that ack. Other nodes wait for the regular interval, or there would
             // be too many heartbeats.
-            let leaves = self.map.node(self.node).is_some_and(|n| n.state.drains());
+            let leaves = self.map.node(self.node).is_some_and(|n| n.state.is_draining());
             if !leaves || self.map.version == known {
                 let _ = tokio::time::timeout(
                     HEARTBEAT_INTERVAL - HEARTBEAT_INTERVAL_MIN,
@@ -268,7 +268,7 @@ impl Heartbeat {
             s3_requests: bucket.as_ref().map(ebb_bucket::Bucket::requests).unwrap_or_default(),
             s3_failing: bucket.as_ref().is_some_and(ebb_bucket::Bucket::is_failing),
             upload_steps: bucket.as_ref().map_or(0, ebb_bucket::Bucket::upload_steps),
-            day: clock::wall_clock_time(),
+            wall_clock: clock::wall_clock_time(),
             sessions: self.sessions.as_ref().map(|sessions| sessions.version),
         }
     }

@@ -26,7 +26,7 @@ impl MetricsSource for NodeMetrics {
     fn write(&self, metrics: &mut MetricSet) {
         metrics
             .gauge("ebb_lease_held", "1 while the node has a lease, which it needs to serve.")
-            .by("node", [(self.node, self.has_lease())]);
+            .set_by_label("node", [(self.node, self.has_lease())]);
         let reports = self.reports.iter().map(|r| r.lock().unwrap_or_else(PoisonError::into_inner));
         ebb_http::metrics::cores(metrics, &reports.map(|report| report.stats).collect::<Vec<_>>());
     }
@@ -38,7 +38,7 @@ impl MetricsSource for NodeMetrics {
             if !self.has_lease() {
                 return Err("the node has no lease: its heartbeats reach no leader".into());
             }
-            match ebb_http::metrics::status(&self.leader).await?.unsynced_groups(self.node) {
+            match ebb_http::metrics::status(&self.leader).await?.count_unsynced_groups(self.node) {
                 0 => Ok(()),
                 groups => Err(format!("{groups} groups of this node lack a complete copy")),
             }

@@ -151,7 +151,7 @@ async fn serve(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), Node
         let binding = config.clone();
         let (listeners, ports) = run_blocking(0, move || listen(&binding)).await??;
         let who = Registration {
-            store_id: known.map_or(medium.new_store(random_id()?), |known| known.store),
+            store_id: known.map_or(medium.new_store_id(random_id()?), |known| known.store),
             known_node_id: known.map(|known| known.node).filter(|node| *node != NodeId(0)),
             name: config.name.clone().unwrap_or_else(|| format!("{}:{}", config.host(), ports[0])),
             host: config.host().to_owned(),

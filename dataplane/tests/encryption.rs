@@ -63,7 +63,7 @@ impl Relay {
 /// Connects, and offers to go on in the clear.
 async fn offer(port: u16, role: Role) -> Connection {
     let identity =
-        Identity { session: SessionId(5), offers_clear: true, ..Identity::new(key(), role) };
+        Identity { session: SessionId(5), offers_plaintext: true, ..Identity::new(key(), role) };
     Connection::connect(&format!("127.0.0.1:{port}"), &identity, TIMEOUT).await.expect("connects")
 }
 

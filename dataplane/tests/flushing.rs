@@ -73,7 +73,7 @@ async fn a_sealed_generation_reaches_s3_while_the_next_one_is_written() {
     model[size - 3..].copy_from_slice(b"end");
 
     let sealed = seal(&meta, &file).await;
-    assert_eq!(sealed.high_water, size as u64);
+    assert_eq!(sealed.written_end_offset, size as u64);
     assert!(sealed.extents.iter().any(|e| e.start == 0), "{sealed:?}");
     assert_eq!(client.write_status(&file, 0, 0, b"late").await, Status::StaleGeneration);
     assert_eq!(seal(&meta, &file).await, sealed, "a second seal returns the same");
@@ -117,7 +117,7 @@ async fn a_sealed_generation_reaches_s3_while_the_next_one_is_written() {
         content: ContentId(2),
         lineage: Lineage(0),
         clean_generation: Generation(1),
-        backing: Some(Backing {
+        backing: Some(BackingObject {
             key: "dir/file".into(),
             etag: tag.quoted(),
             length: size as u64,
@@ -243,7 +243,7 @@ async fn an_aborted_flush_keeps_the_dirt_and_a_lost_reply_is_ambiguous() {
     assert_eq!(client.present(&file).await, Status::Ok);
     client.write(&file, 0, 0, b"SECOND").await;
     let sealed = seal(&meta, &file).await;
-    assert_eq!(sealed.high_water, 16);
+    assert_eq!(sealed.written_end_offset, 16);
     // A batch of two files, and of one that this node does not have.
     let mut small = File::new(2);
     small.inode = InodeId(2);
@@ -483,7 +483,7 @@ async fn a_seal_ends_a_generation_also_where_nothing_was_written_yet() {
     let file = File::new(1);
     assert_eq!(client.present(&file).await, Status::Ok);
     client.write(&file, 0, 0, b"the first one").await;
-    assert_eq!(seal(&meta, &file).await.high_water, 13);
+    assert_eq!(seal(&meta, &file).await.written_end_offset, 13);
     // The first chunks of the next stripes are in other groups, of which the store knows nothing.
     for stripe in 1..5 {
         let late = client.write_status(&file, stripe * 4, 0, b"late").await;

@@ -167,8 +167,13 @@ async fn only_a_core_that_means_this_one_is_heard_and_only_once() {
     let node = world.start().await;
     world.beats(2).await;
     let store = world.meta().map.nodes[0].store;
-    let hello =
-        PeerHello { from: core(NodeId(9)), store: 1, boot: 2, to: core(NODE), to_store: store };
+    let hello = PeerHello {
+        from: core(NodeId(9)),
+        store: 1,
+        boot: 2,
+        to: core(NODE),
+        callee_store_id: store,
+    };
     let address = format!("127.0.0.1:{}", node.port());
     let connect = |role: Role, peer: Option<PeerHello>| {
         let identity = Identity { cluster: CLUSTER, peer, ..Identity::new(key(), role) };
@@ -180,7 +185,7 @@ async fn only_a_core_that_means_this_one_is_heard_and_only_once() {
     for wrong in [
         PeerHello { to: core(NodeId(99)), ..hello },
         PeerHello { to: core_1, ..hello },
-        PeerHello { to_store: store ^ 1, ..hello },
+        PeerHello { callee_store_id: store ^ 1, ..hello },
     ] {
         connect(Role::Node, Some(wrong)).await.expect_err("a hello for another core");
     }

@@ -169,8 +169,8 @@ async fn garbage_closes_only_its_own_connection() {
             Opcode::Read if bad.body_bytes > 0 => &b"short"[..],
             _ => &b""[..],
         });
-        for offers_clear in [false, true] {
-            let identity = Identity { offers_clear, ..Identity::new(key(), Role::Client) };
+        for offers_plaintext in [false, true] {
+            let identity = Identity { offers_plaintext, ..Identity::new(key(), Role::Client) };
             let socket = std::net::TcpStream::connect(&address).expect("connects");
             socket.set_read_timeout(Some(TIMEOUT)).expect("set");
             let mut stream = Stream::connect(socket, &identity).expect("proved");

@@ -35,24 +35,28 @@ impl MetricsSource for ServerMetrics {
     fn write(&self, sheet: &mut MetricSet) {
         sheet
             .gauge("ebb_raft_is_leader", "1 if this server leads the metadata shard.")
-            .by("shard", self.value_per_shard(|s| s.voter.serving_term().is_ok()));
-        sheet
-            .counter("ebb_raft_syncs", "Syncs of the log.")
-            .by("shard", self.value_per_shard(|s| s.voter.log.sync_count_and_total_ms().0));
-        sheet.counter("ebb_raft_sync_seconds", "Time of the syncs of the log.").by(
+            .set_by_label("shard", self.value_per_shard(|s| s.voter.serving_term().is_ok()));
+        sheet.counter("ebb_raft_syncs", "Syncs of the log.").set_by_label(
+            "shard",
+            self.value_per_shard(|s| s.voter.log.sync_count_and_total_ms().0),
+        );
+        sheet.counter("ebb_raft_sync_seconds", "Time of the syncs of the log.").set_by_label(
             "shard",
             self.value_per_shard(|s| Value::of_ms(s.voter.log.sync_count_and_total_ms().1)),
         );
         sheet
             .gauge("ebb_raft_recent_sync_seconds", "Time of a sync of the log, lately.")
-            .by("shard", self.value_per_shard(|s| Value::of_ms(s.voter.log.recent_sync_ms())));
+            .set_by_label(
+                "shard",
+                self.value_per_shard(|s| Value::of_ms(s.voter.log.recent_sync_ms())),
+            );
         let first = &self.shards[0];
         sheet
             .gauge("ebb_raft_disk_free_bytes", "Free bytes on the disk of the log.")
-            .is(first.disk_space.free_bytes());
+            .set_value(first.disk_space.free_bytes());
         sheet
             .counter("ebb_refused_handshakes", "Callers without the right key or token.")
-            .is(first.rpc_counters.refused_handshakes.load(Ordering::Relaxed));
+            .set_value(first.rpc_counters.refused_handshakes.load(Ordering::Relaxed));
     }
 
     /// Reports whether this server's voters have caught up. A follower can't know how far behind it

@@ -57,7 +57,7 @@ impl Base {
         let timeout = match call {
             ShardCall::Flush(_)
             | ShardCall::Spill(_)
-            | ShardCall::CheckBorder(_)
+            | ShardCall::CheckNoHardLinksCross(_)
             | ShardCall::GiveUpJobFiles(..)
             | ShardCall::UnblockKey(..)
             | ShardCall::Abandon { .. }

@@ -112,7 +112,7 @@ impl S3Health {
         match &result {
             Err(e) if e.is_transient() || e.is_ambiguous() => self.record_failure(&e.to_string()),
             // A refusal shows that S3 is up, and may concern only one object.
-            Err(e) if e.is_lasting() => {
+            Err(e) if e.is_permanent() => {
                 self.record_reply();
                 self.state().last_error = Some((e.to_string(), Instant::now()));
             }

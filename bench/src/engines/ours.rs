@@ -86,7 +86,7 @@ impl Ours {
             sequence: Sequence(1),
             answered_below: Sequence(1),
             op: Op::Open { inode, open },
-            dropped: Vec::new(),
+            dropped_from_cache: Vec::new(),
             recall_exempt: Vec::new(),
         };
         let mut tries = 0;
@@ -101,9 +101,9 @@ impl Ours {
                 other => return Err(unexpected_reply(&other)),
             }
         };
-        let grant = opened.grant.peek().map_err(failed)?;
+        let grant = opened.grant.decode_unverified().map_err(failed)?;
         let (user, pass) = pass;
-        let (key, signed) = (key.for_data(user, pass), opened.grant);
+        let (key, signed) = (key.for_data_nodes(user, pass), opened.grant);
         Ok(Self { meta, key, map, address, session, ttl, signed, grant })
     }
 
@@ -129,7 +129,7 @@ impl Ours {
             cluster: self.map.cluster,
             session: self.session,
             lane,
-            offers_clear: true,
+            offers_plaintext: true,
             ..Identity::new(self.key.clone(), Role::Client)
         };
         let clear = Stream::connect(stream, &identity).map_err(failed)?.into_clear();
@@ -164,7 +164,7 @@ impl Target for Ours {
         stream.set_nodelay(true).map_err(failed)?;
         stream.set_read_timeout(Some(TIMEOUT)).map_err(failed)?;
         let mut stream = self.prove(stream, lane)?;
-        exchange(&mut stream, Opcode::Present, &codec::encode(&self.signed))?;
+        exchange(&mut stream, Opcode::PresentGrant, &codec::encode(&self.signed))?;
         Ok(stream)
     }
 

@@ -14,7 +14,7 @@ use ebb_history::history::{Answer, Name, Operation};
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
-use ebb_metaplane_protocol::shards::{elsewhere, of_request};
+use ebb_metaplane_protocol::shards::{elsewhere, shard_of_request};
 use ebb_metaplane_protocol::{
     FsError, FsResult, Op, OpReply, Query, QueryReply, Request, Response, SessionCall, SessionReply,
 };
@@ -94,7 +94,7 @@ fn request(operation: Operation) -> Result<Op, Query> {
 pub(super) fn query(operation: Operation) -> Query {
     match operation {
         Operation::Lookup { parent, name } => {
-            Query::Lookup { parent: InodeId(parent), name: bytes(name), ahead: 0 }
+            Query::Lookup { parent: InodeId(parent), name: bytes(name), prefetch: 0 }
         }
         Operation::List { inode } => {
             let (inode, after) = (InodeId(inode), Vec::new());
@@ -220,7 +220,7 @@ impl Client {
                 sequence,
                 answered_below: sequence,
                 op: op.clone(),
-                dropped: Vec::new(),
+                dropped_from_cache: Vec::new(),
                 recall_exempt: Vec::new(),
             };
             match self.call(recorder, &request, timeout).await? {
@@ -238,7 +238,7 @@ impl Client {
         timeout: Duration,
     ) -> Result<Response, String> {
         let deadline = Instant::now() + timeout;
-        let mut shard = of_request(request, self.connections.len() as u8);
+        let mut shard = shard_of_request(request, self.connections.len() as u8);
         let mut path = vec![shard];
         loop {
             let attempted = match self.is_eager {

@@ -12,7 +12,7 @@ use super::{CallResult, Plan};
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{SessionId, Status};
 use ebb_history::history::Operation;
-use ebb_metaplane_protocol::shards::{Shard, of_request};
+use ebb_metaplane_protocol::shards::{Shard, shard_of_request};
 use ebb_metaplane_protocol::{FsError, Request, Response};
 use ebb_rpc::{Connection, Identity, RpcError};
 use std::collections::BTreeSet;
@@ -91,7 +91,8 @@ impl Reader {
     /// that has moved to another shard isn't read there.
     fn read(&mut self, recorder: &Recorder, names: u16) -> Option<(usize, Operation)> {
         let mut reads = (0..TRIES).map(|_| self.rng.read(recorder, names));
-        reads.find(|(_, read)| of_request(&request(*read), self.shard.count) == self.shard.own)
+        reads
+            .find(|(_, read)| shard_of_request(&request(*read), self.shard.count) == self.shard.own)
     }
 
     /// Reads until the time is over, then waits for the replies.

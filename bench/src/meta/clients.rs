@@ -6,9 +6,9 @@ use crate::measure::Sample;
 use crate::report::Limit;
 use ebb_client::{Cluster, Config, FileSystem, InodeId, OpenFlags, Owner};
 use ebb_dataplane_protocol::{HandleId, Sequence, SessionId};
-use ebb_metaplane_protocol::op::{OpenMode, RELEASES_MAX};
+use ebb_metaplane_protocol::op::{HANDLES_PER_RELEASE_MAX, OpenMode};
 use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
-use ebb_metaplane_protocol::shards::of_name;
+use ebb_metaplane_protocol::shards::shard_of_root_name;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, FsResult, Op, OpReply, Query, QueryReply, Request, Response,
     SessionCall, SessionReply,
@@ -82,7 +82,7 @@ impl Client {
             sequence,
             answered_below: sequence,
             op,
-            dropped: Vec::new(),
+            dropped_from_cache: Vec::new(),
             recall_exempt: Vec::new(),
         };
         let begun = Instant::now();
@@ -143,7 +143,7 @@ impl Client {
 
     /// Releases the handles in one request if there are enough for a full one, or if `all` is set.
     async fn release(&self, handles: &mut Vec<HandleId>, all: bool) -> Result<(), BenchError> {
-        if handles.len() < if all { 1 } else { RELEASES_MAX } {
+        if handles.len() < if all { 1 } else { HANDLES_PER_RELEASE_MAX } {
             return Ok(());
         }
         let op = Op::Release { handles: std::mem::take(handles) };
@@ -204,7 +204,8 @@ impl Client {
             match operation {
                 Operation::Create => handles.push(self.create(dir, file(n)).await?),
                 Operation::Stat => {
-                    let query = Query::Lookup { parent: dir, name: file(n).into_bytes(), ahead: 0 };
+                    let query =
+                        Query::Lookup { parent: dir, name: file(n).into_bytes(), prefetch: 0 };
                     self.query(query).await?;
                 }
                 Operation::Rename => {
@@ -238,7 +239,7 @@ fn moved(n: u32) -> String {
 pub(crate) fn name_in(name: &str, shard: u8, count: u8) -> String {
     let others = (0..).map(|n: u32| format!("{name}-{n}"));
     let mut names = std::iter::once(name.to_owned()).chain(others);
-    names.find(|name| of_name(name.as_bytes(), count) == shard).unwrap_or_default()
+    names.find(|name| shard_of_root_name(name.as_bytes(), count) == shard).unwrap_or_default()
 }
 
 /// All sessions, each with a directory of its own. Above these is a common directory, one in each
@@ -372,7 +373,7 @@ impl Clients {
     async fn empty_large(&self) -> Result<(), BenchError> {
         let Some((first, _)) = self.all.first() else { return Ok(()) };
         let query =
-            Query::Lookup { parent: self.tops[0].1, name: LARGE.as_bytes().to_vec(), ahead: 0 };
+            Query::Lookup { parent: self.tops[0].1, name: LARGE.as_bytes().to_vec(), prefetch: 0 };
         let Ok(QueryReply::Attr(found)) = first.query(query).await else { return Ok(()) };
         let dir = found.inode;
         loop {

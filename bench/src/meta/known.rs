@@ -4,7 +4,7 @@
 use super::clients::{TIMEOUT, failed};
 use super::{Known, Plan};
 use crate::BenchError;
-use ebb_metaplane_protocol::dump::{LoadStep, Object, RECORDS_MAX, Record};
+use ebb_metaplane_protocol::dump::{LoadStep, Object, RECORDS_PER_PAGE_MAX, Record};
 use ebb_metaplane_protocol::{AdminCall, FileKind, Request, Response, Time};
 use ebb_rpc::MetaClient;
 use std::time::Instant;
@@ -72,11 +72,11 @@ pub(super) async fn load(plan: &Plan, progress: &impl Fn(&str)) -> Result<Known,
     step(&meta, LoadStep::Begin, Vec::new()).await?;
     let (mut all, mut names) = (records(plan.known), 0);
     loop {
-        let page: Vec<Record> = all.by_ref().take(RECORDS_MAX).collect();
+        let page: Vec<Record> = all.by_ref().take(RECORDS_PER_PAGE_MAX).collect();
         if page.is_empty() {
             break;
         }
-        if names % (RECORDS_MAX as u64 * 200) == 0 {
+        if names % (RECORDS_PER_PAGE_MAX as u64 * 200) == 0 {
             progress(&format!("a namespace of {} files: {names} names", plan.known));
         }
         names += page.len() as u64;

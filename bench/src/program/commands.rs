@@ -205,7 +205,7 @@ async fn run_model(target: &Target, args: &Model) -> Result<Vec<model::Record>, 
     let (fs, progress) = (connect(addresses, key, 1).await?, progress(target));
     let (cluster, runtime) = (fs.cluster(), tokio::runtime::Handle::current());
     let evict = move || {
-        let call = AdminCall::Evict { inode: InodeId::of_number(number) };
+        let call = AdminCall::Evict { inode: InodeId::from_st_ino(number) };
         Ok(runtime.block_on(cluster.admin(call, FLUSH_TIMEOUT)).map(drop)?)
     };
     let rows = tokio::task::spawn_blocking(move || model::run(&plan, evict, progress)).await;

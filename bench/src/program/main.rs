@@ -16,6 +16,6 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> std::process::ExitCode {
     let mut cli = Cli::parse();
     cli.target = cli.target.completed();
-    let command = ebb_cli::signals::ending_sessions(Box::pin(commands::bench(&cli)));
+    let command = ebb_cli::signals::close_sessions_on_signal(Box::pin(commands::bench(&cli)));
     ebb_cli::exit::code_of(ebb_cli::runtime::block_on(command))
 }

@@ -81,7 +81,7 @@ fn execute(mut cli: Cli) -> Result<(), CliError> {
     });
     match handles_signals {
         true => ebb_cli::runtime::block_on(command),
-        false => ebb_cli::runtime::block_on(ebb_cli::signals::ending_sessions(command)),
+        false => ebb_cli::runtime::block_on(ebb_cli::signals::close_sessions_on_signal(command)),
     }
 }
 

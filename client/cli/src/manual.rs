@@ -10,7 +10,7 @@ use std::path::Path;
 pub(crate) fn print_completions(shell: clap_complete::Shell) -> Result<(), CliError> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "ebb", &mut script);
-    std::io::stdout().write_all(&script).map_err(|e| CliError::of_printing(&e))
+    std::io::stdout().write_all(&script).map_err(|e| CliError::from_stdout_error(&e))
 }
 
 /// Writes a man page for each command into `dir`, for `scripts/package`.

@@ -124,7 +124,7 @@ impl Cluster {
         };
         let caveats =
             [Some(Caveat::Volumes(vec![volume.to_owned()])), read_only.then_some(Caveat::ReadOnly)];
-        let narrow = |token| caveats.into_iter().flatten().try_fold(token, Token::narrow);
+        let narrow = |token| caveats.into_iter().flatten().try_fold(token, Token::with_caveat);
         Token::of_text(&text).and_then(narrow).map_err(|e| Status::internal(e.to_string()))
     }
 

@@ -13,7 +13,7 @@ use crate::settings::{self, MountOptions};
 use ebb_client::{ClientError, FileSystem, InodeId, Owner, XattrMode};
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::user_table::{Change, Limits, VolumeStatus};
-use ebb_metaplane_protocol::xattr::{DURABILITY, REPLICAS};
+use ebb_metaplane_protocol::xattr::{DURABILITY_XATTR, REPLICAS_XATTR};
 use tonic::Status;
 
 /// Maximum length in bytes of a volume name that is used as it is. A longer name is replaced by its
@@ -97,9 +97,12 @@ impl Controller {
             self.cluster.change_user_table(change).await?;
         }
         let session = self.cluster.open_session(None).await?;
-        let made =
-            make_directory(&session.0, &path, [(REPLICAS, replicas), (DURABILITY, durability)])
-                .await;
+        let made = make_directory(
+            &session.0,
+            &path,
+            [(REPLICAS_XATTR, replicas), (DURABILITY_XATTR, durability)],
+        )
+        .await;
         if let Err(e) = made.map_err(to_grpc_status) {
             // After `InvalidArgument` the CSI provisioner doesn't retry, and forgets the volume. So
             // remove the half-created volume now.

@@ -15,7 +15,7 @@ use crate::supervisor::Supervisor;
 use ebb_client::{JobInfo, Journal, SetAttr};
 use ebb_fuse::MountConfig;
 use ebb_fuse::driver::{Mounted, attach, mount_table, raise_read_ahead};
-use ebb_metaplane_protocol::job::POD_LABEL;
+use ebb_metaplane_protocol::job::POD_LABEL_PREFIX;
 use ebb_metaplane_protocol::rights::JOBS_PATH;
 use ebb_metaplane_protocol::user_table::{Right, is_within};
 use nix::mount::{MntFlags, MsFlags, umount2};
@@ -204,7 +204,7 @@ impl Node {
             kubernetes_added_value(&request.context, "pod.name").unwrap_or_default(),
             short_sha256_hex(&request.volume_id),
         );
-        let label = format!("{POD_LABEL}{}.{}", pod.get(..40).unwrap_or(pod), &id[..12]);
+        let label = format!("{POD_LABEL_PREFIX}{}.{}", pod.get(..40).unwrap_or(pod), &id[..12]);
         let (cluster, is_it) =
             (session.0.cluster(), |job: &JobInfo| job.label == label && !job.has_ended);
         let job = match cluster.jobs().await.map_err(to_grpc_status)?.into_iter().find(is_it) {

@@ -43,7 +43,7 @@ impl Supervisor {
     }
 
     /// The ids of the mounts that are connected. `None` until a mounter has listed its mounts.
-    pub(crate) fn ids(&self) -> Option<Vec<String>> {
+    pub(crate) fn connected_mount_ids(&self) -> Option<Vec<String>> {
         let state = self.state();
         state.has_mounters_mount_list.then(|| state.servers.connected_mount_ids())
     }

@@ -18,7 +18,7 @@ impl Shared {
             b".." => self.nodes.of(a.inode).pop().unwrap_or(a.inode.number()),
             _ if a.kind == FileKind::Directory => self.nodes.look_up(a.inode, parent),
             _ => {
-                self.models.record_shard_name(a, InodeId::of_number(parent), name);
+                self.models.record_shard_name(a, InodeId::from_st_ino(parent), name);
                 file_node(a)
             }
         };
@@ -44,7 +44,7 @@ impl Shared {
             Ok(a) => {
                 let node = self.record_lookup(&a, parent, name);
                 let sending = self.kernel.begin_reply(&a);
-                let name_ttl = sending.name_ttl(InodeId::of_number(parent), name, a.inode);
+                let name_ttl = sending.name_ttl(InodeId::from_st_ino(parent), name, a.inode);
                 reply.ok(&Body::default().entry(&Entry {
                     node,
                     attr: &a,

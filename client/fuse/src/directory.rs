@@ -114,7 +114,7 @@ impl Shared {
         reply: Reply,
     ) {
         let (dir, stream) =
-            (InodeId::of_number(node), Arc::clone(self.streams().entry(id).or_default()));
+            (InodeId::from_st_ino(node), Arc::clone(self.streams().entry(id).or_default()));
         let call = if is_plus { Call::Readdirplus } else { Call::Readdir };
         self.start(call, reply, async move |s, reply| {
             let mut stream = stream.lock().await;
@@ -176,7 +176,7 @@ impl Shared {
         // The guard delays cache invalidations until the kernel has this reply, so that the reply
         // can't bring back outdated attributes.
         let (turn, dir, mut next) =
-            (self.kernel.lock_for_reply(), InodeId::of_number(node), offset + 1..);
+            (self.kernel.lock_for_reply(), InodeId::from_st_ino(node), offset + 1..);
         let mut after = || next.next().unwrap_or_default();
         for (name, inode) in dot_entries {
             listing.add(name, after(), inode.number(), Some(FileKind::Directory), || None);

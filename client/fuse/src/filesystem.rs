@@ -14,7 +14,7 @@ impl Shared {
     /// Dispatches one kernel request to the call of the file system that answers it.
     pub(crate) fn answer(self: &Arc<Self>, request: Request<'_>, reply: Reply) {
         let Request { node, owner, thread, operation, .. } = request;
-        let inode = InodeId::of_number(node);
+        let inode = InodeId::from_st_ino(node);
         match operation {
             Operation::Lookup(name) => self.lookup(node, name.to_vec(), reply),
             Operation::Getattr(file) => self.start(Call::Getattr, reply, async move |s, reply| {
@@ -65,7 +65,7 @@ impl Shared {
                 });
             }
             Operation::Link { file, name } => {
-                let (file, name) = (InodeId::of_number(file), name.to_vec());
+                let (file, name) = (InodeId::from_st_ino(file), name.to_vec());
                 self.start(Call::Link, reply, async move |s, reply| {
                     let made =
                         s.fs.enoent_if_dir_removed(&[inode], s.fs.link(file, inode, &name).await)
@@ -211,7 +211,7 @@ impl Shared {
     }
 
     fn lookup(self: &Arc<Self>, node: u64, name: Vec<u8>, reply: Reply) {
-        let parent = InodeId::of_number(node);
+        let parent = InodeId::from_st_ino(node);
         self.start(Call::Lookup, reply, async move |s, reply| {
             let found = match &name[..] {
                 // The kernel looks up `.` when it has only a file handle of the inode
@@ -267,7 +267,7 @@ impl Shared {
         owner: Owner,
         reply: Reply,
     ) {
-        let (parent, kind) = (InodeId::of_number(node), special_file_kind(mode));
+        let (parent, kind) = (InodeId::from_st_ino(node), special_file_kind(mode));
         if kind.is_none() && mode & libc::S_IFMT != libc::S_IFREG {
             return reply.error(libc::EINVAL);
         }
@@ -304,7 +304,7 @@ impl Shared {
             return reply.error(libc::EINVAL);
         }
         self.start(Call::Rename, reply, async move |s, reply| {
-            let [from, to] = [node, new_node].map(InodeId::of_number);
+            let [from, to] = [node, new_node].map(InodeId::from_st_ino);
             let result = s.fs.rename(from, &name, to, &new_name, flags).await;
             let result = s.fs.enoent_if_dir_removed(&[from, to], result).await;
             if result.is_ok() {
@@ -331,7 +331,7 @@ impl Shared {
     /// Records the new parent of a renamed directory. After a rename the kernel moves its own entry
     /// from the directory node `from` to `to`, and the mount's table of nodes must match.
     async fn update_parent_after_rename(&self, from: u64, to: u64, name: &[u8]) {
-        let parent = InodeId::of_number(to);
+        let parent = InodeId::from_st_ino(to);
         if let Ok(attr) = self.fs.lookup(parent, name).await
             && attr.kind == FileKind::Directory
         {

@@ -200,7 +200,7 @@ impl Shared {
         io: crate::kernel::Io,
         thread: u32,
     ) -> Result<Bytes> {
-        let inode = InodeId::of_number(node);
+        let inode = InodeId::from_st_ino(node);
         let range = io.offset..io.offset.saturating_add(io.size.into());
         // O_DIRECT reads bypass the page cache, so they neither start a preload nor read from one.
         let is_direct = io.flags & libc::O_DIRECT != 0;
@@ -236,7 +236,7 @@ impl Shared {
     }
 
     fn begin_stream(self: &Arc<Self>, node: u64, file: FileHandle) {
-        let inode = InodeId::of_number(node);
+        let inode = InodeId::from_st_ino(node);
         let (Ok(reader), bytes_max) = (self.fs.reader(file), available_memory_bytes() / 5 * 4)
         else {
             return;
@@ -359,7 +359,7 @@ impl ModelStream {
         tokio::spawn(async move {
             let bytes =
                 fetch.await.ok().filter(|bytes| bytes.len() as u64 == range.end - range.start);
-            let storing = stream.page_cache_stores.begin(InodeId::of_number(stream.node)).await;
+            let storing = stream.page_cache_stores.begin(InodeId::from_st_ino(stream.node)).await;
             // This runs in a blocking thread, because the kernel may wait for a read that this
             // process must serve first.
             tokio::task::spawn_blocking(move || {

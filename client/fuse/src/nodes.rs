@@ -11,7 +11,7 @@
 //! needs no record.
 
 use crate::notes::{MountRecord, Node, Notes};
-use ebb_client::{Attr, FileKind, InodeId, Note, Stat};
+use ebb_client::{Attr, DelegatedAttrs, FileKind, InodeId, Note};
 use ebb_dataplane_protocol::Lineage;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -42,7 +42,7 @@ pub(crate) struct Nodes {
 
 /// All FUSE node ids that an inode can have. The first is the inode's own number.
 fn possible_node_ids(inode: InodeId) -> impl Iterator<Item = u64> {
-    [inode.number()].into_iter().chain(inode.other_numbers()).take(NODES_PER_INODE_MAX)
+    [inode.number()].into_iter().chain(inode.other_st_inos()).take(NODES_PER_INODE_MAX)
 }
 
 /// The FUSE node id of an inode that is not a directory. The id changes each time the file's S3
@@ -142,7 +142,7 @@ impl Nodes {
     /// Handles a FORGET: subtracts `lookups` from the look-up count of the FUSE node id `number`.
     /// Returns whether the kernel now has no node of that inode left.
     pub(crate) fn forget(&self, number: u64, lookups: u64) -> bool {
-        let (mut all, inode) = (self.all(), InodeId::of_number(number));
+        let (mut all, inode) = (self.all(), InodeId::from_st_ino(number));
         let Some(group) = all.get_mut(&node_group_of(inode)) else { return true };
         if let Some(node) = group.nodes.iter_mut().find(|node| node.number == number) {
             node.lookups = node.lookups.saturating_sub(lookups);
@@ -165,7 +165,7 @@ impl Nodes {
         let all = self.all();
         let mut parents = all.get(&node_group_of(inode))?.of(inode).map(|node| node.parent);
         let only = parents.next().filter(|parent| *parent != 0 && parents.next().is_none());
-        only.map(InodeId::of_number)
+        only.map(InodeId::from_st_ino)
     }
 
     /// Records the attributes that the kernel gets of a directory.
@@ -178,7 +178,7 @@ impl Nodes {
         for node in group.nodes.iter_mut().filter(|node| node.inode == a.inode) {
             // Only a change of mode, owner or volume is journaled at once. The times change with
             // each new entry, which is not worth a journal write.
-            let Stat { mode, uid, gid, .. } = node.last;
+            let DelegatedAttrs { mode, uid, gid, .. } = node.last;
             is_due |= (mode, uid, gid, node.volume) != (a.mode, a.uid, a.gid, a.volume);
             (node.last, node.volume) = (a.into(), a.volume);
         }
@@ -191,7 +191,7 @@ impl Nodes {
     /// removed. `None` if the mount no longer tracks the directory.
     pub(crate) fn removed_dir_attr(&self, inode: InodeId) -> Option<Attr> {
         let Node { last, volume, .. } = *self.all().get(&node_group_of(inode))?.of(inode).next()?;
-        let Stat { mode, uid, gid, atime, mtime, ctime } = last;
+        let DelegatedAttrs { mode, uid, gid, atime, mtime, ctime } = last;
         Some(Attr {
             mode,
             uid,
@@ -235,18 +235,19 @@ mod tests {
             assert_eq!([nodes.look_up(dir, 10), nodes.look_up(dir, 10)], [dir.number(); 2]);
             nodes.record_rename(dir, 10, 20);
             assert_eq!(nodes.look_up(dir, 20), dir.number(), "this mount has moved it");
-            assert_eq!(nodes.parent(dir), Some(InodeId::of_number(20)));
+            assert_eq!(nodes.parent(dir), Some(InodeId::from_st_ino(20)));
             let other = nodes.look_up(dir, 30);
             assert_eq!(nodes.parent(dir), None, "another client has moved it");
             assert!(
                 other != dir.number()
-                    && InodeId::of_number(other) == dir
+                    && InodeId::from_st_ino(other) == dir
                     && nodes.has_several_nodes(dir)
             );
             assert!(!nodes.forget(dir.number(), 2) && nodes.has_several_nodes(dir));
             assert!(!nodes.forget(dir.number(), 1) && nodes.of(dir) == [other]);
-            (100..200)
-                .for_each(|parent| assert_eq!(InodeId::of_number(nodes.look_up(dir, parent)), dir));
+            (100..200).for_each(|parent| {
+                assert_eq!(InodeId::from_st_ino(nodes.look_up(dir, parent)), dir)
+            });
             assert!(nodes.of(dir).len() <= NODES_PER_INODE_MAX);
         }
     }

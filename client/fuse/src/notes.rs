@@ -1,7 +1,7 @@
 //! What the mount itself keeps in the journal, for the next server. A change of the encoding needs
 //! a new [`ebb_client::JOURNAL_FORMAT`].
 
-use ebb_client::{InodeId, Journal, Note, Stat};
+use ebb_client::{DelegatedAttrs, InodeId, Journal, Note};
 use ebb_dataplane_protocol::{VolumeId, codec};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub(crate) struct Node {
     pub(crate) lookups: u64,
     /// The directory's last known attributes, for an `fstat` after the directory is removed. The
     /// cluster no longer has them then.
-    pub(crate) last: Stat,
+    pub(crate) last: DelegatedAttrs,
     pub(crate) volume: VolumeId,
 }
 

@@ -252,7 +252,7 @@ impl Server {
         {
             let _guard = shared.orphan_reopen_lock.lock().await;
             if let Err(e) =
-                shared.fs.reopen_unjournaled_file(file, InodeId::of_number(request.node)).await
+                shared.fs.reopen_unjournaled_file(file, InodeId::from_st_ino(request.node)).await
             {
                 return reply.fail("reopen", &e);
             }

@@ -91,7 +91,7 @@ impl Shared {
     pub(crate) fn forget(&self, nodes: &[(u64, u64)]) {
         for (node, lookups) in nodes {
             if self.nodes.forget(*node, *lookups) {
-                self.versions.forget(InodeId::of_number(*node));
+                self.versions.forget(InodeId::from_st_ino(*node));
             }
         }
     }

@@ -48,7 +48,7 @@ impl Shared {
         flags: OpenFlags,
         append: bool,
     ) -> Result<OpenedFile> {
-        let inode = InodeId::of_number(node);
+        let inode = InodeId::from_st_ino(node);
         let is_again = self.was_refused(inode, thread);
         if (flags.write || flags.truncate) && !is_again {
             self.refuse_if_unlinked(inode, thread).await?;
@@ -140,7 +140,7 @@ fn apply_setattr(a: &mut Attr, set: &SetAttr) {
         TimeChange::Now => now,
         TimeChange::At(t) => t,
     };
-    a.mode = set.mode_over(a.mode, FileKind::Directory);
+    a.mode = set.mode_after_change(a.mode, FileKind::Directory);
     (a.uid, a.gid) = (set.uid.unwrap_or(a.uid), set.gid.unwrap_or(a.gid));
     (a.atime, a.mtime) = (set.atime.map_or(a.atime, at), set.mtime.map_or(a.mtime, at));
     a.ctime = now.max(Time(a.ctime.0.saturating_add(1)));

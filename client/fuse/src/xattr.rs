@@ -6,7 +6,7 @@ use crate::connection::Reply;
 use crate::kernel::Body;
 use crate::shim::Shared;
 use crate::stats::{self, Call};
-use ebb_client::{HEADERS, InodeId, Result, XattrMode};
+use ebb_client::{HEADERS_XATTR, InodeId, Result, XattrMode};
 use std::sync::Arc;
 
 /// Converts the flags of setxattr(2).
@@ -100,8 +100,9 @@ impl Shared {
             let names = s.fs.xattrs(inode).await.map(|xattrs| {
                 // The attribute with an S3 object's HTTP headers is not listed, so that `cp -a`
                 // doesn't copy it.
-                let shown =
-                    |name: &[u8]| name != HEADERS && (is_root || !name.starts_with(b"trusted."));
+                let shown = |name: &[u8]| {
+                    name != HEADERS_XATTR && (is_root || !name.starts_with(b"trusted."))
+                };
                 let names = xattrs.into_iter().map(|(name, _)| name).filter(|name| shown(name));
                 names.flat_map(|name| [name, vec![0]].concat()).collect()
             });

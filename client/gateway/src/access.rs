@@ -12,7 +12,7 @@ use ebb_client::{Attr, ClientError, FileSystem, WriteShare};
 use ebb_dataplane_protocol::VolumeId;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::token::{Caveat, Claims, Token};
-use ebb_http::access::Signed;
+use ebb_http::access::RequireSignature;
 use ebb_metaplane_protocol::rights::Rights;
 pub(crate) use ebb_metaplane_protocol::user_table::Right;
 use ebb_metaplane_protocol::{FsError, Query, QueryReply};
@@ -144,7 +144,7 @@ impl Caller {
     pub(crate) fn check_right_at(&self, names: &[String], wanted: Right) -> S3Result<()> {
         let Some(rights) = self.rights() else { return Ok(()) };
         let own = rights.volume_at(&names.join("/")).map(|volume| volume.right);
-        Self::require_right(own.max(rights.everywhere), wanted)
+        Self::require_right(own.max(rights.right_everywhere), wanted)
     }
 
     /// Returns the entries that the caller may see in a folder above the caller's volumes: only the
@@ -329,7 +329,7 @@ impl S3Access for S3AuthHooks {
         if signatures.any(|value| !value.as_bytes().starts_with(b"AWS4-")) {
             return Err(s3_error!(AccessDenied, "sign requests with version 4"));
         }
-        Signed.check(cx).await?;
+        RequireSignature.check(cx).await?;
         let context: RequestContext = cx.extensions_mut().get().cloned().unwrap_or_default();
         let access_key = cx.credentials().map_or("", |key| &key.access_key);
         let caller = if access_key == self.0.access.operator.access {

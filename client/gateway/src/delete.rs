@@ -11,7 +11,7 @@ use crate::tree::{CONFLICT_ATTEMPTS_MAX, CallerFileSystem, pause_before_retry};
 use ebb_client::{ClientError, InodeId};
 use ebb_http::conditions::check_write;
 use ebb_metaplane_protocol::FsError;
-use ebb_metaplane_protocol::object::Deleted;
+use ebb_metaplane_protocol::object::DeleteTarget;
 use futures::StreamExt;
 use s3s::dto::*;
 use s3s::{S3Result, s3_error};
@@ -50,9 +50,9 @@ impl CallerFileSystem {
                     // Deleting a folder's marker (the object `folder/`) may remove the folder, so
                     // the caller needs the right to write the parent folder.
                     self.resolve_folders(path.split().0, 0, Right::Write).await?;
-                    (*parent, Deleted::Marker)
+                    (*parent, DeleteTarget::Marker)
                 }
-                _ => (folders.dir.inode, Deleted::File(has_conditions.then_some(attr.etag))),
+                _ => (folders.dir.inode, DeleteTarget::File(has_conditions.then_some(attr.etag))),
             };
             match self.call_within_user_limit(self.fs.delete(dir, path.split().1, what)).await {
                 // Another request has changed the name in the meantime: try again.

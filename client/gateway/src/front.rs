@@ -10,8 +10,8 @@ use crate::service::Service;
 use crate::shares::Share;
 use crate::{lock, peers, sts, upload_lists};
 use bytes::Bytes;
-use ebb_http::access::{OnProof, is_form};
-use ebb_http::port::Answer;
+use ebb_http::access::{OnAuthenticated, is_form_upload};
+use ebb_http::port::RequestHandler;
 use futures::future::{BoxFuture, Fuse, FutureExt};
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Frame, Incoming, SizeHint};
@@ -322,7 +322,7 @@ impl HttpFrontend {
     /// Returns the HTTP request handler for one of the gateway's ports. `may_forward` is true for
     /// the port of S3 clients, whose requests may be forwarded to another gateway. It is false for
     /// the port on which other gateways connect.
-    pub(crate) fn answer(self: &Arc<Self>, may_forward: bool) -> Answer {
+    pub(crate) fn answer(self: &Arc<Self>, may_forward: bool) -> RequestHandler {
         let front = Arc::clone(self);
         Box::new(move |request| {
             Box::pin(RunToCompletion(Some(Box::pin(
@@ -345,19 +345,19 @@ impl HttpFrontend {
         if !may_forward
             && let Some(page) = upload_lists::answer_peer_page_request(&self.gateway, &request)
         {
-            request.extensions().get().into_iter().for_each(|OnProof(proved)| proved());
+            request.extensions().get().into_iter().for_each(|OnAuthenticated(proved)| proved());
             return Ok(page);
         }
         lock(&context.0).from = from;
         let source = request.headers().get("x-amz-copy-source").cloned();
         let owner =
             may_forward.then(|| peers::remote_upload_owner(&self.gateway, request.uri())).flatten();
-        let mut reply = if is_form(request.method(), request.headers()) {
+        let mut reply = if is_form_upload(request.method(), request.headers()) {
             error_response(s3_error!(NotImplemented, "forms can't upload: use a presigned PUT"))?
         } else if let Some((owner, user)) = owner {
             // A valid upload id counts as authentication of the connection, because only a signed
             // request can have obtained the id.
-            request.extensions().get().into_iter().for_each(|OnProof(proved)| proved());
+            request.extensions().get().into_iter().for_each(|OnAuthenticated(proved)| proved());
             let passing = async {
                 context.admit_within_user_limit(&self.gateway, &user)?;
                 peers::forward_to_upload_owner(&self.gateway.key, owner, request).await

@@ -6,7 +6,7 @@ use crate::sums::ObjectChecksum;
 use crate::tree::CallerFileSystem;
 use ebb_client::{Attr, FileKind, InodeId, Time};
 use ebb_metaplane_protocol::object::{
-    CHECKSUM, Etag, HEADERS, Headers, NewObject, PARTS, STORED_HTTP_HEADERS,
+    CHECKSUM_HEADER, Etag, HEADERS_XATTR, Headers, NewObject, PARTS_HEADER, STORED_HTTP_HEADERS,
 };
 use ebb_metaplane_protocol::xattr::{XATTRS_TEXT_BYTES_MAX, text_bytes};
 use hyper::HeaderMap;
@@ -49,7 +49,7 @@ pub(crate) fn saturating_i64(number: u64) -> i64 {
 }
 
 fn stored_size_bytes(headers: &Headers, etag: Etag) -> usize {
-    text_bytes(&Vec::from_iter(headers.record(etag).map(|record| (HEADERS.to_vec(), record))))
+    text_bytes(&Vec::from_iter(headers.record(etag).map(|record| (HEADERS_XATTR.to_vec(), record))))
 }
 
 /// Extracts the request headers that are to be stored with the object. Fails if a header asks for a
@@ -101,13 +101,13 @@ pub(crate) fn new_object(
     let with_sums: Option<Vec<_>> = with_sums.collect();
     let runs = parts.chunk_by(|a, b| a.0 == b.0).map(|run| format!("{}x{}", run[0].0, run.len()));
     let texts = [Some(runs.collect()), with_sums].into_iter().flatten();
-    let texts = texts.filter(|_| !parts.is_empty()).map(|runs| (PARTS, runs.join(";")));
-    for (name, text) in sum.map(|sum| (CHECKSUM, sum.record())).into_iter().chain(texts) {
+    let texts = texts.filter(|_| !parts.is_empty()).map(|runs| (PARTS_HEADER, runs.join(";")));
+    for (name, text) in sum.map(|sum| (CHECKSUM_HEADER, sum.record())).into_iter().chain(texts) {
         let mut more = headers.clone();
         more.0.insert(name.to_owned(), text);
         // The list of parts may fill only half of the space: the rest stays for extended attributes
         // that a mount may set.
-        let bytes_max = XATTRS_TEXT_BYTES_MAX / if name == PARTS { 2 } else { 1 };
+        let bytes_max = XATTRS_TEXT_BYTES_MAX / if name == PARTS_HEADER { 2 } else { 1 };
         if stored_size_bytes(&more, etag) <= bytes_max {
             headers = more;
         }
@@ -116,7 +116,7 @@ pub(crate) fn new_object(
 }
 
 pub(crate) fn stored_checksum(headers: &Headers) -> Option<ObjectChecksum> {
-    ObjectChecksum::of_record(headers.0.get(CHECKSUM)?)
+    ObjectChecksum::of_record(headers.0.get(CHECKSUM_HEADER)?)
 }
 
 /// Returns the byte range of part `number` (from 1) of an object, and the part's checksum if that
@@ -127,7 +127,7 @@ pub(crate) fn part_range_and_checksum(
     number: u64,
 ) -> Option<(Range<u64>, Option<&str>)> {
     let (mut start, mut before) = (0u64, number.checked_sub(1)?);
-    for run in headers.0.get(PARTS)?.split(';') {
+    for run in headers.0.get(PARTS_HEADER)?.split(';') {
         let mut fields = run.splitn(3, 'x');
         let mut number = || fields.next()?.parse::<u64>().ok();
         let (size, count) = (number()?, number()?);
@@ -192,7 +192,7 @@ mod tests {
         let sizes = [7, 7, 7, 5, 7, 1];
         let object =
             new_object(Headers::default(), Etag::default(), None, &sizes.map(|n| (n, None)));
-        let xattrs = vec![(HEADERS.to_vec(), object.headers.expect("a record"))];
+        let xattrs = vec![(HEADERS_XATTR.to_vec(), object.headers.expect("a record"))];
         let headers = Headers::of(&xattrs, object.etag);
         let found: Vec<_> =
             (0..8).filter_map(|n| Some(part_range_and_checksum(&headers, n)?.0)).collect();

@@ -10,7 +10,7 @@ use crate::front::HttpFrontend;
 use crate::server::Gateway;
 use aws_sigv4::http_request as sigv4;
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_http::port::Answer;
+use ebb_http::port::RequestHandler;
 use hyper_util::rt::TokioIo;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};
@@ -21,7 +21,7 @@ fn key() -> ClusterKey {
     ClusterKey::new([7; 32])
 }
 
-static GATEWAY: LazyLock<(Runtime, Answer)> = LazyLock::new(|| {
+static GATEWAY: LazyLock<(Runtime, RequestHandler)> = LazyLock::new(|| {
     let own = ([127, 0, 0, 1], 0).into();
     let config = GatewayConfig::new(own, vec!["nowhere".into()], "".into(), "s3://ebb".into());
     let mut gateway = Gateway::new(&config, key(), own, own).expect("a valid configuration");

@@ -4,7 +4,7 @@
 //! name the object `b`.
 
 use ebb_dataplane_protocol::NAME_BYTES_MAX;
-use ebb_metaplane_protocol::job::RESERVED;
+use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
 use s3s::{S3Result, s3_error};
 
 /// The buckets that the gateway shows. The cluster's own bucket (`cluster_bucket`) is the whole
@@ -73,7 +73,7 @@ impl Buckets {
                 "a key must be a path: without NUL, and no part of it empty, '.' or '..'"
             ));
         }
-        if names[0].as_bytes() == RESERVED {
+        if names[0].as_bytes() == RESERVED_DIR_NAME {
             return Err(s3_error!(AccessDenied, "the keys below .ebb/ are the cluster's own"));
         }
         Ok(Path { names, bucket_depth, is_folder_marker: below.ends_with('/') })

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Default)]
 struct Model(BTreeMap<u64, BTreeMap<String, Attr>>);
 
-fn attr(inode: u64, kind: FileKind, is_implied: bool) -> Attr {
+fn attr(inode: u64, kind: FileKind, is_implied_dir: bool) -> Attr {
     let (mode, uid, gid, nlink, size, atime, mtime, ctime, etag) = Default::default();
     let (generation, content, lineage, dirty, xattrs, in_job, volume) = Default::default();
     let inode = InodeId(inode);
@@ -24,7 +24,7 @@ fn attr(inode: u64, kind: FileKind, is_implied: bool) -> Attr {
         mtime,
         ctime,
         etag,
-        is_implied,
+        is_implied_dir,
         generation,
         content,
         lineage,
@@ -52,7 +52,7 @@ impl Folders for Model {
     }
 
     async fn marker(&self, dir: &Attr) -> S3Result<Option<Attr>> {
-        Ok(Some(dir.clone()).filter(|dir| !dir.is_implied))
+        Ok(Some(dir.clone()).filter(|dir| !dir.is_implied_dir))
     }
 }
 

@@ -10,7 +10,7 @@ use crate::read::object_size_bytes;
 use crate::tree::CallerFileSystem;
 use ebb_client::{Attr, FileKind, InodeId};
 use ebb_http::url::url_encode;
-use ebb_metaplane_protocol::job::RESERVED;
+use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
 use s3s::dto::*;
 use s3s::{S3Result, s3_error};
 
@@ -93,14 +93,14 @@ impl Folders for VisibleFolders<'_> {
         if tree.caller.check_right(dir, Right::Read).is_err() {
             return Ok(None);
         }
-        if !dir.is_implied {
+        if !dir.is_implied_dir {
             return Ok(Some(dir.clone()));
         }
         // Fetch the folder's attributes again: the cluster's first listing of this folder in the S3
         // bucket may have just found a marker (an empty object `folder/`).
         match tree.getattr(dir.inode).await {
             Err(e) if is_not_found(&e) => Ok(None),
-            dir => Ok(Some(dir.map_err(from_client_error)?).filter(|dir| !dir.is_implied)),
+            dir => Ok(Some(dir.map_err(from_client_error)?).filter(|dir| !dir.is_implied_dir)),
         }
     }
 }
@@ -176,7 +176,7 @@ impl CallerFileSystem {
         let dirs = &below[..below.rfind('/').map_or(0, |slash| slash + 1)];
         names.extend(dirs.split_terminator('/').map(str::to_owned));
         if !names.iter().all(|name| is_valid_file_name(name))
-            || names.first().is_some_and(|first| first.as_bytes() == RESERVED)
+            || names.first().is_some_and(|first| first.as_bytes() == RESERVED_DIR_NAME)
         {
             return self.check_bucket(bucket).await.map(|()| Page::default());
         }

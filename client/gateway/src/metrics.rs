@@ -1,13 +1,13 @@
 //! The metrics and the readiness probe of a gateway. Neither opens a session with the cluster.
 
 use ebb_http::metrics::{BoxFuture, MetricSet, MetricsSource};
-use ebb_http::port::Replies;
+use ebb_http::port::ReplyCounters;
 use ebb_rpc::LeaderClient;
 use std::sync::Arc;
 
 pub(crate) struct GatewayMetrics {
     pub(crate) leader: LeaderClient,
-    pub(crate) replies: Arc<Replies>,
+    pub(crate) replies: Arc<ReplyCounters>,
 }
 
 impl MetricsSource for GatewayMetrics {

@@ -18,7 +18,7 @@ use crate::tree::{
 use ebb_client::{Attr, ClientError, FileKind, Replace, SetAttr, TimeChange};
 use ebb_http::conditions::check_write;
 use ebb_metaplane_protocol::FsError;
-use ebb_metaplane_protocol::object::{Deleted, Etag, Headers, NewObject};
+use ebb_metaplane_protocol::object::{DeleteTarget, Etag, Headers, NewObject};
 use s3s::dto::*;
 use s3s::{S3Request, S3Result, s3_error};
 use std::sync::Arc;
@@ -126,7 +126,11 @@ impl CallerFileSystem {
                 // (`folder/`), S3 clients can't see it, so remove it and try again.
                 Err(ClientError::Fs(FsError::IsDirectory)) => {
                     match self
-                        .call_within_user_limit(self.fs.delete(dir.inode, name, Deleted::Implied))
+                        .call_within_user_limit(self.fs.delete(
+                            dir.inode,
+                            name,
+                            DeleteTarget::Implied,
+                        ))
                         .await
                     {
                         Err(e) if !is_not_found(&e) => return Err(file_folder_conflict_error()),

@@ -14,7 +14,7 @@ use crate::uploads::Uploads;
 use ebb_client::{ClientError, Cluster, FileSystem};
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_http::metrics::Monitor;
-use ebb_http::port::{self, Answer, Port, Replies};
+use ebb_http::port::{self, Port, ReplyCounters, RequestHandler};
 use ebb_metaplane_protocol::FsError;
 use ebb_rpc::{Identity, LeaderClient};
 use s3s::S3Result;
@@ -189,7 +189,7 @@ async fn advertised_ip(config: &GatewayConfig) -> std::io::Result<IpAddr> {
 /// Returns the settings of a listening port for clients outside of the cluster. The port uses TLS
 /// if there is a certificate.
 fn public_port(
-    answer: Answer,
+    answer: RequestHandler,
     connections_max: usize,
     certificate: Option<Arc<Certificate>>,
 ) -> Port {
@@ -227,7 +227,7 @@ impl Server {
         let within = if within.is_loopback() { own } else { within };
         let (peers, peer_address) = listen((within, config.peer_port).into())?;
         let monitor = Monitor::open("gateway", config.metrics).await?;
-        let replies = Arc::<Replies>::default();
+        let replies = Arc::<ReplyCounters>::default();
         let leader =
             LeaderClient::new(config.meta.clone(), Identity::new(key.clone(), Role::Client));
         monitor.watch(GatewayMetrics { leader, replies: Arc::clone(&replies) });
@@ -257,11 +257,11 @@ impl Server {
 
     /// Serves `answer` on an additional address, with the gateway's TLS certificate. Returns the
     /// address that was bound. The web page uses this.
-    pub fn serve_also(
+    pub fn serve_on_extra_port(
         &mut self,
         address: SocketAddr,
         connections_max: usize,
-        answer: impl FnOnce(&ClusterKey) -> Answer,
+        answer: impl FnOnce(&ClusterKey) -> RequestHandler,
     ) -> Result<SocketAddr, StartError> {
         let (listener, address) = listen(address)?;
         let port =

@@ -100,7 +100,7 @@ async fn token_for_login(gateway: &Gateway, login: &Login, end: u64) -> S3Result
     // a flood of logins would push the operators' actions out of its audit log.
     let server = ebb_rpc::tls::public_key(&gateway.key);
     let token = Token::new(&gateway.key, server, &user.name, user.epoch);
-    token.narrow(Caveat::Until(end)).map_err(S3Error::internal_error)
+    token.with_caveat(Caveat::Until(end)).map_err(S3Error::internal_error)
 }
 
 async fn exchange_jwt_for_token(

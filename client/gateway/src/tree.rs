@@ -10,7 +10,7 @@ use crate::keys::Path;
 use crate::server::Gateway;
 use ebb_client::{Attr, ClientError, FileHandle, FileKind, FileSystem, InodeId, OpenedFile, Owner};
 use ebb_metaplane_protocol::FsError;
-use ebb_metaplane_protocol::object::Deleted;
+use ebb_metaplane_protocol::object::DeleteTarget;
 use s3s::{S3Request, S3Result, s3_error};
 use std::sync::Arc;
 use std::time::Duration;
@@ -160,7 +160,7 @@ impl CallerFileSystem {
         let folders = self.resolve_folders(names, path.bucket_depth, right).await?;
         let found = match path.is_folder_marker {
             _ if folders.ancestor_inodes.len() < names.len() => None,
-            true => Some(folders.dir.clone()).filter(|dir| !dir.is_implied),
+            true => Some(folders.dir.clone()).filter(|dir| !dir.is_implied_dir),
             false => {
                 let found = self.lookup(folders.dir.inode, name).await?;
                 found.filter(|attr| attr.kind != FileKind::Directory)
@@ -213,7 +213,7 @@ impl CallerFileSystem {
             ancestor_inodes.pop().filter(|_| ancestor_inodes.len() >= path.bucket_depth)
         {
             let Ok(dir) = self.getattr(inode).await else { return };
-            if !dir.is_implied || self.caller.check_right(&dir, Right::Write).is_err() {
+            if !dir.is_implied_dir || self.caller.check_right(&dir, Right::Write).is_err() {
                 return;
             }
             // Check that the folder is empty before trying to delete it. A failed delete would cost
@@ -222,7 +222,7 @@ impl CallerFileSystem {
             let name = dirs[ancestor_inodes.len()].as_bytes();
             if !first.is_ok_and(|(entries, _)| entries.is_empty())
                 || self
-                    .call_within_user_limit(self.fs.delete(parent, name, Deleted::Implied))
+                    .call_within_user_limit(self.fs.delete(parent, name, DeleteTarget::Implied))
                     .await
                     .is_err()
             {

@@ -14,7 +14,7 @@ use crate::open::writer::UnsentSegments;
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
 use ebb_dataplane_protocol::{InodeId, Lineage};
-use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, without_privileges};
+use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, without_setid_bits};
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::{FsError, Op, OpReply, Query};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -344,16 +344,16 @@ impl FileSystem {
     }
 
     /// Whether the file has a set-user-ID or set-group-ID bit that a write by a process without
-    /// CAP_FSETID must remove ([`without_privileges`]).
+    /// CAP_FSETID must remove ([`without_setid_bits`]).
     pub fn has_setid_bits(&self, handle: FileHandle) -> Result<bool> {
         let mode = self.file(handle)?.inode.state().mode();
-        Ok(without_privileges(mode) != mode)
+        Ok(without_setid_bits(mode) != mode)
     }
 
     /// Removes the set-user-ID and set-group-ID bits from the file of `attr`. Returns the new
     /// attributes.
     pub async fn clear_setid_bits(&self, attr: Attr) -> Result<Attr> {
-        let mode = without_privileges(attr.mode);
+        let mode = without_setid_bits(attr.mode);
         if mode == attr.mode {
             return Ok(attr);
         }

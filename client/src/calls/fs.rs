@@ -80,7 +80,7 @@ impl FileSystem {
             })
             .await?;
         let query =
-            Query::Lookup { parent, name: name.to_vec(), ahead: cluster.leased.entries_ahead() };
+            Query::Lookup { parent, name: name.to_vec(), prefetch: cluster.leased.entries_ahead() };
         self.shared.query_attr(query).await
     }
 
@@ -271,7 +271,7 @@ impl FileSystem {
     }
 
     /// Creates a named pipe, a socket or a device ([`FileKind::is_special`]). `device` is a
-    /// device's number ([`device_of`](ebb_metaplane_protocol::attr::device_of)), otherwise 0.
+    /// device's number ([`parse_device_number`](ebb_metaplane_protocol::attr::parse_device_number)), otherwise 0.
     /// EINVAL for other kinds.
     pub async fn mknod(
         &self,

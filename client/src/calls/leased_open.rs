@@ -44,9 +44,9 @@ impl FileSystem {
             Err(e) => return Err(e),
         };
         let leased_open = cluster.leased.store_fetched(ticket, &mut fetched);
-        if !fetched.ahead.is_empty() && unread < OPENS_WITHOUT_READ_MAX {
-            fetched.ahead.splice(..0, leased_open.iter().map(|own| own.file.clone()));
-            prefetch_small_files(&self.shared, &fetched.ahead, epoch);
+        if !fetched.prefetch.is_empty() && unread < OPENS_WITHOUT_READ_MAX {
+            fetched.prefetch.splice(..0, leased_open.iter().map(|own| own.file.clone()));
+            prefetch_small_files(&self.shared, &fetched.prefetch, epoch);
         }
         Ok(leased_open.and_then(|leased_open| self.register_leased(leased_open)))
     }

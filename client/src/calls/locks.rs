@@ -13,7 +13,7 @@ use crate::journal::saved::Record;
 use crate::open::file::{FileHandle, OpenFile};
 use crate::open::owners::{LockHolder, Note};
 use ebb_metaplane_protocol::attr::Attr;
-use ebb_metaplane_protocol::lock::{LOCKED, Lock, LockMode, Locked};
+use ebb_metaplane_protocol::lock::{LOCKED_REASON, Lock, LockMode, Locked};
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,7 +60,7 @@ impl FileSystem {
         }
         while !is_held {
             match self.try_lock(&file, lock, wait).await {
-                Err(ClientError::Fs(FsError::Again { why, .. })) if why == LOCKED => {}
+                Err(ClientError::Fs(FsError::Again { why, .. })) if why == LOCKED_REASON => {}
                 Err(ClientError::Fs(FsError::Locked)) if wait => {
                     tokio::time::sleep(LOCK_RETRY_PAUSE).await
                 }
@@ -88,8 +88,9 @@ impl FileSystem {
         let remote = inode.current_session_handle(false, deadline).await?;
         let op = Op::Lock { inode: inode.id, file: file.id, lock, wait: permit.is_some() };
         let cluster = &self.shared.cluster;
-        let send =
-            || cluster.mutate_without_retry_for(op, Some(remote.epoch), deadline, Some(LOCKED));
+        let send = || {
+            cluster.mutate_without_retry_for(op, Some(remote.epoch), deadline, Some(LOCKED_REASON))
+        };
         if lock.mode == LockMode::Unlock {
             let sent = locks.next_number();
             match send().await {
@@ -120,7 +121,9 @@ impl FileSystem {
             Err(ClientError::Fs(FsError::SessionExpired)) => {
                 // The session has expired, and all its locks are lost. The caller tries again; that
                 // attempt fails with ESTALE if the file had locks.
-                return Err(FsError::Again { retry_after_ms: 0, why: LOCKED.to_owned() }.into());
+                return Err(
+                    FsError::Again { retry_after_ms: 0, why: LOCKED_REASON.to_owned() }.into()
+                );
             }
             // Records the lock again, because another thread of the same owner may have unlocked
             // everything, and removed the record, while this request waited.
@@ -167,7 +170,7 @@ impl FileSystem {
         let file = self.file(handle)?;
         let inode = file.inode.id;
         if self.shared.locks.has_locks_through_file(inode, file.id) {
-            self.shared.cluster.query(Query::Closing(inode)).await?;
+            self.shared.cluster.query(Query::AnnounceClose(inode)).await?;
         }
         Ok(())
     }

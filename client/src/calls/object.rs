@@ -9,7 +9,7 @@ use crate::open::writer::WriteShare;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::Attr;
 use ebb_metaplane_protocol::Op;
-use ebb_metaplane_protocol::object::{Deleted, NewObject};
+use ebb_metaplane_protocol::object::{DeleteTarget, NewObject};
 use std::sync::Arc;
 
 impl FileSystem {
@@ -43,12 +43,18 @@ impl FileSystem {
         mode: u32,
         owner: Owner,
     ) -> Result<Attr> {
-        let op = Op::Imply { parent, name: name.to_vec(), mode, uid: owner.uid, gid: owner.gid };
+        let op = Op::MkdirWithoutMarker {
+            parent,
+            name: name.to_vec(),
+            mode,
+            uid: owner.uid,
+            gid: owner.gid,
+        };
         self.shared.mutate_for_attr(op).await
     }
 
     /// Handles an S3 DELETE: removes a file's name, or a directory's marker object, as `what` says.
-    pub async fn delete(&self, parent: InodeId, name: &[u8], what: Deleted) -> Result<()> {
+    pub async fn delete(&self, parent: InodeId, name: &[u8], what: DeleteTarget) -> Result<()> {
         let removed = self.shared.op(Op::Delete { parent, name: name.to_vec(), what }).await;
         self.shared.note_name_removed();
         removed

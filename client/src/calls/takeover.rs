@@ -25,7 +25,7 @@ use crate::open::owners::LockHolder;
 use crate::open::phase::Phase;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{HandleId, InodeId, Sequence};
-use ebb_metaplane_protocol::batch::ALL;
+use ebb_metaplane_protocol::batch::ALL_DELEGATIONS;
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::query::{OpenHandle, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op, OpReply, Query, QueryReply};
@@ -183,7 +183,7 @@ impl FileSystem {
                     return Err(e);
                 }
                 Err(e) if session.is_none() => return Err(e),
-                Err(e) if warnings.due().is_some() => {
+                Err(e) if warnings.try_log().is_some() => {
                     tracing::warn!(error = %e, "cannot take the session over yet");
                 }
                 Err(_) => {}
@@ -196,7 +196,8 @@ impl FileSystem {
             tokio::spawn(async move {
                 tokio::time::sleep_until(cached_until.into()).await;
                 let shared = &cluster.shared;
-                (0..shared.meta.shards()).for_each(|shard| shared.recalled(shard, &[ALL]));
+                (0..shared.meta.shards())
+                    .for_each(|shard| shared.recalled(shard, &[ALL_DELEGATIONS]));
             });
         }
         Ok(fs)

@@ -7,10 +7,10 @@ use crate::calls::fs::FileSystem;
 use crate::open::file::{FileHandle, OpenFlags, OpenedFile, Owner};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, SetAttr, TimeChange};
-use ebb_metaplane_protocol::job::Purpose;
+use ebb_metaplane_protocol::job::TmpfilePurpose;
 use ebb_metaplane_protocol::object::NewObject;
 use ebb_metaplane_protocol::op::{Publish, Replace, Source};
-use ebb_metaplane_protocol::shards::{of_inode, of_place};
+use ebb_metaplane_protocol::shards::{shard_of_entry, shard_of_inode};
 use ebb_metaplane_protocol::{FsError, Op};
 
 /// Maximum number of times that a tmpfile is copied to another metadata shard, if its target
@@ -35,7 +35,7 @@ impl FileSystem {
     /// `dir` and `name` choose the file's metadata shard. They should be where the file will get
     /// its name, or the name of a directory that is created later and will contain the file.
     pub async fn begin_file(&self, dir: &Attr, name: &[u8]) -> Result<OpenedFile> {
-        self.reserve_tmpfile(Purpose::of(dir), dir.inode, name).await
+        self.reserve_tmpfile(TmpfilePurpose::of(dir), dir.inode, name).await
     }
 
     /// Gives a file of [`Self::begin_file`] its name, after everything written is durable. Other
@@ -62,13 +62,13 @@ impl FileSystem {
         object: Option<&NewObject>,
     ) -> Result<Attr> {
         let mut named = self.publish_tmpfile(handle, parent, name, new, object).await;
-        let shard = |file| of_inode(file, self.shared.cluster.meta.shards());
+        let shard = |file| shard_of_inode(file, self.shared.cluster.meta.shards());
         let mut refused = self.inode_of(handle)?;
         // EXDEV means that the directory is in another metadata shard than the tmpfile. Then the
         // file is copied to a tmpfile in that shard, and the copy gets the name.
         for _ in 0..CROSS_SHARD_COPIES_MAX {
             let Err(ClientError::Fs(FsError::CrossDevice)) = named else { break };
-            let copy = self.reserve_tmpfile(Purpose::Bucket, parent, name).await?;
+            let copy = self.reserve_tmpfile(TmpfilePurpose::Bucket, parent, name).await?;
             let has_moved = shard(copy.attr.inode) != shard(refused);
             refused = copy.attr.inode;
             if has_moved {
@@ -120,12 +120,16 @@ impl FileSystem {
 
     async fn reserve_tmpfile(
         &self,
-        purpose: Purpose,
+        purpose: TmpfilePurpose,
         dir: InodeId,
         name: &[u8],
     ) -> Result<OpenedFile> {
         let cluster = &self.shared.cluster;
-        let op = Op::Reserve { purpose, shard: of_place(dir, name, cluster.meta.shards()), dir };
+        let op = Op::CreateTmpfile {
+            purpose,
+            shard: shard_of_entry(dir, name, cluster.meta.shards()),
+            dir,
+        };
         let flags = OpenFlags { write: true, ..OpenFlags::default() };
         let (reply, epoch) = cluster.mutate(op, None).await?;
         self.opened(reply, epoch, flags)

@@ -9,9 +9,9 @@ use crate::journal::sequence::Ticket;
 use crate::known::leased::Forgotten;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{InodeId, RequestId, Sequence, SessionId};
-use ebb_metaplane_protocol::batch::DELEGATED;
+use ebb_metaplane_protocol::batch::DELEGATED_REASON;
 use ebb_metaplane_protocol::lock::LockMode;
-use ebb_metaplane_protocol::shards::of_op;
+use ebb_metaplane_protocol::shards::shard_of_op;
 use ebb_metaplane_protocol::{AdminCall, FsError, Op, OpReply, Query, Request, Response};
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
@@ -160,8 +160,14 @@ impl Shared {
         for shard in 0..self.meta.shards() {
             let (answered_below, op) = (self.meta_sequences.answered_below(), Op::Cancel { shard });
             let (dropped, recall_exempt) = Default::default();
-            let request =
-                Request::Mutate { session, sequence, answered_below, op, dropped, recall_exempt };
+            let request = Request::Mutate {
+                session,
+                sequence,
+                answered_below,
+                op,
+                dropped_from_cache: dropped,
+                recall_exempt,
+            };
             let reply = loop {
                 match self.meta.shard(shard).call(&request, deadline.left()).await? {
                     Response::Op(Ok(reply)) | Response::Leased(reply, _) => break Some(reply),
@@ -214,8 +220,10 @@ impl Shared {
         let asked = self.leased.begin_query();
         // Waits for queued changes only once, before the first attempt. A retry must not wait
         // again: a later batch may itself be waiting for this change's reply (R19).
-        match op.touches().is_private || matches!(op, Op::Batch(_)) {
-            true => self.wait_for_queue(Some(of_op(op, self.meta.shards())), deadline).await?,
+        match op.touches().is_invisible_to_others || matches!(op, Op::Batch(_)) {
+            true => {
+                self.wait_for_queue(Some(shard_of_op(op, self.meta.shards())), deadline).await?
+            }
             false => self.sync_queue(deadline).await?,
         }
         loop {
@@ -228,7 +236,7 @@ impl Shared {
                 sequence: ticket.sequence(),
                 answered_below: self.meta_sequences.answered_below(),
                 op: op.clone(),
-                dropped: forgotten.dropped.clone(),
+                dropped_from_cache: forgotten.dropped.clone(),
                 recall_exempt: forgotten.recall_exempt.clone(),
             };
             let id = RequestId(session, ticket.sequence());
@@ -264,7 +272,7 @@ impl Shared {
                     // it has too many. A rename keeps its number, because it may have begun in
                     // another metadata shard.
                     let waits_for_delegation =
-                        matches!(&e, FsError::Again { why, .. } if why == DELEGATED);
+                        matches!(&e, FsError::Again { why, .. } if why == DELEGATED_REASON);
                     if waits_for_delegation && in_doubt.is_none() && !op.touches().is_rename() {
                         *ticket = self.ticket(purpose);
                     }
@@ -280,7 +288,10 @@ impl Shared {
                     // After the session has expired, no server remembers whether an unanswered
                     // attempt was applied. Repeating the change could undo what other clients did
                     // since, so the call fails.
-                    if doubt && required_session_epoch.is_none() && !op.touches().is_private {
+                    if doubt
+                        && required_session_epoch.is_none()
+                        && !op.touches().is_invisible_to_others
+                    {
                         return Err(ClientError::OutcomeLost(id));
                     }
                     if Instant::now() >= deadline {

@@ -19,7 +19,7 @@ use crate::lease::Counts as LeaseCounts;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId, MapVersion, RequestId, SessionId};
-use ebb_metaplane_protocol::shards::of_request;
+use ebb_metaplane_protocol::shards::shard_of_request;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, Query, QueryReply, Request, Response,
 };
@@ -311,7 +311,8 @@ impl Shared {
         // `Rights` and `StatFs` needn't wait: they show no name in a delegated directory, and their
         // replies aren't cached.
         if !matches!(query, Query::Resolve { .. } | Query::Rights(_) | Query::StatFs) {
-            self.wait_for_queue(Some(of_request(&request, self.meta.shards())), deadline).await?;
+            self.wait_for_queue(Some(shard_of_request(&request, self.meta.shards())), deadline)
+                .await?;
         }
         let id = RequestId::of_read(session);
         tracing::debug!(target: RequestId::LOG, request = %id, ?query, "asking");
@@ -350,8 +351,8 @@ impl Shared {
             cluster,
             session,
             lane,
-            offers_clear: true,
-            ..Identity::new(self.credential.for_data(user, pass), Role::Client)
+            offers_plaintext: true,
+            ..Identity::new(self.credential.for_data_nodes(user, pass), Role::Client)
         }
     }
 }

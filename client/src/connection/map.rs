@@ -44,7 +44,7 @@ impl MapCache {
         if current.version > have {
             return Ok(current);
         }
-        let query = Query::Map { have: current.version, wake };
+        let query = Query::Map { known_version: current.version, wake };
         match meta
             .call(
                 &Request::Query { session: ebb_dataplane_protocol::SessionId(0), query },

@@ -65,7 +65,8 @@ impl Link {
         grant: &ebb_dataplane_protocol::SignedGrant,
         request: Frame,
     ) -> Result<[Frame; 2], RpcError> {
-        let header = Header { inode: request.header.inode, ..Header::request(Opcode::Present, 0) };
+        let header =
+            Header { inode: request.header.inode, ..Header::request(Opcode::PresentGrant, 0) };
         let present = Frame::new(header, codec::encode(grant).into(), bytes::Bytes::new());
         self.connection.call_all([present, request]).await
     }

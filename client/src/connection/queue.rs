@@ -15,12 +15,14 @@ use crate::journal::saved::Record;
 use crate::journal::sequence::first_number;
 use crate::known::leased::{Forgotten, MetadataCache, NamedInodes};
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::batch::{ALL, BYTES_MAX, Batch, Change, TOKEN_BYTES_MAX};
-use ebb_metaplane_protocol::job::RESERVED;
+use ebb_metaplane_protocol::batch::{
+    ALL_DELEGATIONS, BATCH_BYTES_MAX, Batch, Change, TOKEN_BATCH_BYTES_MAX,
+};
+use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
 use ebb_metaplane_protocol::query::{KnownPart, PAGE_ENTRIES_MAX};
-use ebb_metaplane_protocol::shards::{of_name, of_op};
-use ebb_metaplane_protocol::touches::Place;
-use ebb_metaplane_protocol::xattr::REPLICAS;
+use ebb_metaplane_protocol::shards::{shard_of_op, shard_of_root_name};
+use ebb_metaplane_protocol::touches::NameInDir;
+use ebb_metaplane_protocol::xattr::REPLICAS_XATTR;
 use ebb_metaplane_protocol::{Attr, FsError, Op, Query, QueryReply};
 use ebb_rpc::awake;
 use std::collections::{BTreeMap, BTreeSet};
@@ -187,7 +189,10 @@ impl BatchQueue {
         leased: Arc<MetadataCache>,
         journal: Option<Arc<Journal>>,
     ) -> Self {
-        let queue = Queue::new(first_number(), if is_token { TOKEN_BYTES_MAX } else { BYTES_MAX });
+        let queue = Queue::new(
+            first_number(),
+            if is_token { TOKEN_BATCH_BYTES_MAX } else { BATCH_BYTES_MAX },
+        );
         let core = Core::new(queue, QueueObserver { leased, journal, pending: BTreeMap::new() });
         let (
             is_sender_task_running,
@@ -391,11 +396,11 @@ impl Shared {
         deadline: awake::Instant,
     ) -> Result<PendingRequest<'_>> {
         let touches = op.touches();
-        let sets_copies = matches!(op, Op::SetXattr { name, .. } if name == REPLICAS);
+        let sets_copies = matches!(op, Op::SetXattr { name, .. } if name == REPLICAS_XATTR);
         let (number, open, named) = loop {
             let batch = {
                 let mut state = self.queue();
-                let may_return = touches.ends().is_some() || sets_copies;
+                let may_return = touches.unlinked_name().is_some() || sets_copies;
                 match state
                     .core
                     .wanting()
@@ -408,7 +413,10 @@ impl Shared {
                             state.core.remembers(place).or_else(|| self.leased.cached_inode(place))
                         });
                         if matches!(op, Op::EndJob { .. }) && state.core.count() > 0 {
-                            state.core.recall(of_name(RESERVED, self.meta.shards()), ALL);
+                            state.core.recall(
+                                shard_of_root_name(RESERVED_DIR_NAME, self.meta.shards()),
+                                ALL_DELEGATIONS,
+                            );
                         }
                         let ends = if sets_copies { touches.inode } else { named.ends };
                         let (number, open) = state.core.begin_request(&touches, ends);
@@ -431,7 +439,7 @@ impl Shared {
             touches.names().for_each(|place| state.core.needs_no_handle(place.dir, file));
         }
         pending.forgotten =
-            self.leased.begin_change(&touches, named, of_op(op, self.meta.shards()));
+            self.leased.begin_change(&touches, named, shard_of_op(op, self.meta.shards()));
         Ok(pending)
     }
 
@@ -441,7 +449,7 @@ impl Shared {
         if let Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } = query
             && let Ok(_) | Err(ClientError::Fs(FsError::NotFound)) = reply
         {
-            self.queue().core.looked_up(Place { dir: *parent, name }, reply.is_ok(), sent);
+            self.queue().core.looked_up(NameInDir { dir: *parent, name }, reply.is_ok(), sent);
         }
     }
 

@@ -9,8 +9,8 @@ use crate::connection::queue::{IS_SENDER, QueueState};
 use crate::journal::saved::Purpose;
 use crate::known::leased::Forgotten;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::batch::{Batch, Batched};
-use ebb_metaplane_protocol::lease::DROPPED_MAX;
+use ebb_metaplane_protocol::batch::{Batch, BatchReply};
+use ebb_metaplane_protocol::lease::DROPPED_INODES_MAX;
 use ebb_metaplane_protocol::{FsError, Op, OpReply};
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -118,7 +118,13 @@ impl Shared {
         }
     }
 
-    fn end_batch(&self, taken: &Batch, reply: Option<Batched>, result: &Result<()>, sent: Instant) {
+    fn end_batch(
+        &self,
+        taken: &Batch,
+        reply: Option<BatchReply>,
+        result: &Result<()>,
+        sent: Instant,
+    ) {
         let (mut state, now) = (self.queue(), Instant::now());
         (state.sent, state.denial_error) = (None, None);
         state.core.ended(taken, reply, sent, now);
@@ -151,8 +157,8 @@ impl Shared {
         &self,
         op: &Op,
         mut dropped: Vec<(InodeId, u64)>,
-    ) -> Result<Batched> {
-        dropped.truncate(DROPPED_MAX);
+    ) -> Result<BatchReply> {
+        dropped.truncate(DROPPED_INODES_MAX);
         let (mut forgotten, purpose) =
             (Forgotten { dropped, recall_exempt: Vec::new() }, Purpose::Repeatable);
         let (mut ticket, mut in_doubt) = (self.ticket(purpose), None);
@@ -183,14 +189,14 @@ impl Shared {
 /// Fails if the leader has dropped changes of a batch, unless they were in the directory of a job
 /// that has ended (R87).
 pub(crate) fn check_nothing_dropped(
-    done: &Batched,
+    done: &BatchReply,
     changed_job_dirs: &BTreeSet<InodeId>,
 ) -> Result<()> {
     match done
         .applied
-        .dropped_in
+        .dirs_with_dropped_changes
         .iter()
-        .find(|dir| done.applied.is_lost || !changed_job_dirs.contains(dir))
+        .find(|dir| done.applied.has_lost_changes || !changed_job_dirs.contains(dir))
     {
         Some(dir) => Err(FsError::Invalid(format!("directory {dir} takes no more changes")).into()),
         None => Ok(()),

@@ -89,7 +89,7 @@ impl SyntheticDirs {
     /// The path of a synthetic directory.
     pub(crate) fn path_of(&self, inode: InodeId) -> Option<String> {
         let state = is_synthetic(inode).then(|| self.state())?;
-        state.paths.get(&inode).filter(|_| state.rights.everywhere.is_none()).cloned()
+        state.paths.get(&inode).filter(|_| state.rights.right_everywhere.is_none()).cloned()
     }
 
     /// Returns the inode number of the synthetic directory at `path`, and registers it. The number
@@ -122,7 +122,7 @@ impl SyntheticDirs {
         let dirs = touches.names().map(|place| place.dir).chain(touches.inode);
         let dir = match op {
             Op::BeginJob { .. } => None,
-            Op::Reserve { dir, .. } => self.path_of(*dir),
+            Op::CreateTmpfile { dir, .. } => self.path_of(*dir),
             _ => dirs.into_iter().find_map(|dir| self.path_of(dir)),
         }?;
         let rights = Arc::clone(&self.state().rights);
@@ -182,8 +182,8 @@ impl Shared {
                     parent.map(|path| QueryReply::Attr(self.synthetic_dir(synthetic, &path)))
                 );
             }
-            query => match query.needs() {
-                Some(ebb_metaplane_protocol::rights::Need::Inode(inode, _))
+            query => match query.required_rights() {
+                Some(ebb_metaplane_protocol::rights::RequiredRight::Inode(inode, _))
                     if is_synthetic(inode) =>
                 {
                     inode
@@ -211,7 +211,7 @@ impl Shared {
             Query::Xattrs(_) => QueryReply::Xattrs(Vec::new()),
             Query::IsWriteThrough(_) => QueryReply::IsWriteThrough(false),
             Query::ReadLink(_) => return Err(FsError::Invalid("not a symbolic link".into()).into()),
-            Query::Locked(..) | Query::Closing(_) => QueryReply::Locked(None),
+            Query::Locked(..) | Query::AnnounceClose(_) => QueryReply::Locked(None),
             Query::Fetch(..) => return Err(FsError::IsDirectory.into()),
             _ => QueryReply::Attr(self.synthetic_dir(synthetic, &dir)),
         }))

@@ -2,7 +2,7 @@
 //! leases, and its reply tells the client which leases are recalled (docs/change/PROTOCOL.md, R52).
 
 use crate::connection::cluster::Shared;
-use ebb_metaplane_protocol::lease::{LEASE, WatchReply};
+use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, WatchReply};
 use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
 use ebb_rpc::RpcError;
 use std::sync::atomic::Ordering::Relaxed;
@@ -74,7 +74,7 @@ async fn watch_once(shared: &Arc<Shared>, shard: u8, answered: &mut Instant) -> 
     // lease. After a long time without a reply the timeout is raised, so that the session is still
     // renewed over a slow network.
     let third = shared.session.ttl() / 3;
-    let timeout = if answered.elapsed() < third { LEASE } else { third };
+    let timeout = if answered.elapsed() < third { CACHE_LEASE_DURATION } else { third };
     let answer = shared.meta.shard(shard).call(&request, timeout).await;
     match answer {
         Ok(Response::Session(Ok(_))) => *answered = Instant::now(),
@@ -88,10 +88,10 @@ async fn watch_once(shared: &Arc<Shared>, shard: u8, answered: &mut Instant) -> 
                     shared
                         .counters
                         .delegation_recalls
-                        .fetch_add(answer.names.len() as u64, Relaxed);
-                    shared.recalled(shard, &answer.names);
-                    shared.leased.return_recalled(&answer.wanted, answer.epoch);
-                } else if !answer.wanted.is_empty() {
+                        .fetch_add(answer.recalled_delegations.len() as u64, Relaxed);
+                    shared.recalled(shard, &answer.recalled_delegations);
+                    shared.leased.return_recalled(&answer.recalled_open_leases, answer.epoch);
+                } else if !answer.recalled_open_leases.is_empty() {
                     tokio::time::sleep(NO_LEASE_PAUSE).await;
                 }
             }

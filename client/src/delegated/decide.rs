@@ -3,8 +3,10 @@
 
 use super::{BUCKET_KNOWLEDGE_TTL, CachedInode, Delegated, DelegatedDir, Now, Observer};
 use ebb_dataplane_protocol::{ContentId, Generation, InlineData, InodeId, Lineage, NAME_BYTES_MAX};
-use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, Time, TimeChange, made_in};
-use ebb_metaplane_protocol::batch::{Act, Change, Stat, origin_on_devices};
+use ebb_metaplane_protocol::attr::{
+    Attr, FileKind, SetAttr, Time, TimeChange, inherited_mode_and_gid,
+};
+use ebb_metaplane_protocol::batch::{Change, ChangeKind, DelegatedAttrs, origin_on_devices};
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::query::KnownPart;
 use std::time::Instant;
@@ -73,14 +75,15 @@ impl New<'_> {
             }
             (FileKind::Directory, None) => true,
             (FileKind::Symlink, Some(to)) => {
-                self.kind.may_hold(to) && to.len() <= SYMLINK_TARGET_BYTES_MAX
+                self.kind.is_valid_inline_content(to) && to.len() <= SYMLINK_TARGET_BYTES_MAX
             }
             _ => false,
         }
     }
 
     fn attr(&self, inode: InodeId, dir: &Attr, at: Time) -> Attr {
-        let (mode, gid) = made_in(dir.mode, dir.gid, self.kind, self.mode & 0o7777, self.gid);
+        let (mode, gid) =
+            inherited_mode_and_gid(dir.mode, dir.gid, self.kind, self.mode & 0o7777, self.gid);
         Attr {
             inode,
             kind: self.kind,
@@ -93,7 +96,7 @@ impl New<'_> {
             mtime: at,
             ctime: at,
             etag: Etag::default().next(inode, at),
-            is_implied: false,
+            is_implied_dir: false,
             generation: Generation(0),
             content: ContentId(u64::from(self.kind == FileKind::File)),
             lineage: Lineage(1),
@@ -112,7 +115,7 @@ impl DelegatedDir {
         let attr = &mut self.attr;
         attr.ctime = later(attr.ctime, at);
         attr.nlink = attr.nlink.saturating_add_signed(subdirs);
-        (attr.mtime, attr.dirty, attr.is_implied) = (attr.ctime, true, false);
+        (attr.mtime, attr.dirty, attr.is_implied_dir) = (attr.ctime, true, false);
         attr.mtime
     }
 }
@@ -144,7 +147,8 @@ impl<O: Observer> Delegated<O> {
     }
 
     fn queue_change(&mut self, change: Change, now: Instant) {
-        self.last_removal = matches!(change.act, Act::Remove { .. }).then_some((change.dir, now));
+        self.last_removal =
+            matches!(change.act, ChangeKind::Remove { .. }).then_some((change.dir, now));
         // Marks the delegated ancestors as used, too, so that they aren't returned as idle: a
         // program that works through a tree comes back to them.
         let mut next = Some(change.dir);
@@ -203,7 +207,8 @@ impl<O: Observer> Delegated<O> {
         self.add_node(CachedInode { dir, attr: attr.clone(), known, since, awaits_inline_data });
         let (name, inline_data) =
             (name.to_vec(), new.inline_data.map(|inline_data| InlineData(inline_data.to_vec())));
-        let act = Act::Make { name, at, kind, stat: Stat::from(&attr), inline_data };
+        let act =
+            ChangeKind::Make { name, at, kind, stat: DelegatedAttrs::from(&attr), inline_data };
         self.queue_change(Change { dir, inode, act }, now.instant);
         Decided::Made(attr)
     }
@@ -224,8 +229,8 @@ impl<O: Observer> Delegated<O> {
         };
         let ctime = self.time(now);
         let time = |change| if let TimeChange::At(at) = change { at } else { ctime };
-        let stat = Stat {
-            mode: set.mode_over(old.mode, old.kind),
+        let stat = DelegatedAttrs {
+            mode: set.mode_after_change(old.mode, old.kind),
             uid: set.uid.unwrap_or(old.uid),
             gid: set.gid.unwrap_or(old.gid),
             atime: set.atime.map_or(old.atime, time),
@@ -246,11 +251,11 @@ impl<O: Observer> Delegated<O> {
     pub fn fill(
         &mut self,
         file: InodeId,
-        stat: Stat,
+        stat: DelegatedAttrs,
         inline_data: impl FnOnce() -> Option<InlineData>,
         now: Now,
     ) -> Decided {
-        let stat = Stat { ctime: stat.ctime.min(self.time(now)), ..stat };
+        let stat = DelegatedAttrs { ctime: stat.ctime.min(self.time(now)), ..stat };
         if self.awaits_inline_data(file) {
             self.queue_stat_change(file, stat, inline_data, now)
         } else {
@@ -261,7 +266,7 @@ impl<O: Observer> Delegated<O> {
     fn queue_stat_change(
         &mut self,
         inode: InodeId,
-        stat: Stat,
+        stat: DelegatedAttrs,
         inline_data: impl FnOnce() -> Option<InlineData>,
         now: Now,
     ) -> Decided {
@@ -276,7 +281,7 @@ impl<O: Observer> Delegated<O> {
         let attr = self.held.get_mut(&inode).map_or(&mut node.attr, |held| &mut held.attr);
         (attr.mode, attr.uid, attr.gid) = (stat.mode, stat.uid, stat.gid);
         (attr.atime, attr.mtime, attr.dirty) = (stat.atime, stat.mtime, true);
-        attr.is_implied = false;
+        attr.is_implied_dir = false;
         // The ctime stays if a new file is closed empty and unchanged, because a program may have
         // read that ctime already.
         if inline_data.as_ref().is_none_or(|inline_data| !inline_data.0.is_empty())
@@ -290,7 +295,11 @@ impl<O: Observer> Delegated<O> {
             (node.awaits_inline_data, node.since) = (false, now.instant);
         }
         let attr = attr.clone();
-        let act = Act::Set { lineage: attr.lineage, stat: Stat::from(&attr), inline_data };
+        let act = ChangeKind::Set {
+            lineage: attr.lineage,
+            stat: DelegatedAttrs::from(&attr),
+            inline_data,
+        };
         self.queue_change(Change { dir, inode, act }, now.instant);
         Decided::Made(attr)
     }
@@ -325,7 +334,7 @@ impl<O: Observer> Delegated<O> {
         self.names -= 1;
         self.nodes.remove(&attr.inode);
         self.held.remove(&attr.inode);
-        let act = Act::Remove { name: name.to_vec(), at, lineage: attr.lineage };
+        let act = ChangeKind::Remove { name: name.to_vec(), at, lineage: attr.lineage };
         self.queue_change(Change { dir, inode: attr.inode, act }, now.instant);
         Decided::Made(attr)
     }

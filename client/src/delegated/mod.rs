@@ -25,11 +25,11 @@ pub use queue::Queue;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, Time};
-use ebb_metaplane_protocol::batch::{Batch, Change, Numbers};
+use ebb_metaplane_protocol::batch::{Batch, Change, ReservedInodeNumbers};
 use ebb_metaplane_protocol::lease::GRACE_MAX;
 use ebb_metaplane_protocol::op::Name;
 use ebb_metaplane_protocol::query::{DirEntry, KnownPart};
-use ebb_metaplane_protocol::touches::{Place, Touches};
+use ebb_metaplane_protocol::touches::{NameInDir, Touches};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
@@ -114,7 +114,7 @@ struct DelegatedDir {
 #[derive(Debug, Default)]
 struct ShardState {
     shard: u8,
-    numbers: Numbers,
+    numbers: ReservedInodeNumbers,
     /// The lowest inode number that this client has not yet used for a new inode.
     next: u64,
     /// Whether the metadata log may still record delegations of this session, which must then be
@@ -270,7 +270,7 @@ impl<O: Observer> Delegated<O> {
 
     /// Handles the leader's reply to a lookup that was sent at `sent`. If the name exists but was
     /// unknown here, another tool has created it.
-    pub fn looked_up(&mut self, place: Place<'_>, exists: bool, sent: Instant) {
+    pub fn looked_up(&mut self, place: NameInDir<'_>, exists: bool, sent: Instant) {
         let Some(held) = self.held.get_mut(&place.dir) else { return };
         if !exists {
             held.looked_up = held.looked_up.max(sent);
@@ -282,7 +282,7 @@ impl<O: Observer> Delegated<O> {
 
     /// The inode that a name in a delegated directory last pointed to, even if that knowledge is
     /// too old to answer a look-up.
-    pub fn remembers(&self, place: Place<'_>) -> Option<InodeId> {
+    pub fn remembers(&self, place: NameInDir<'_>) -> Option<InodeId> {
         *self.held.get(&place.dir)?.names.get(place.name)?
     }
 
@@ -336,7 +336,7 @@ impl<O: Observer> Delegated<O> {
         touches: &Touches<'_>,
         ends: Option<InodeId>,
     ) -> (u64, Vec<InodeId>) {
-        let own = touches.ends().and_then(|at| self.remembers(at));
+        let own = touches.unlinked_name().and_then(|at| self.remembers(at));
         if let Some(dir) = own.or(ends) {
             self.return_empty(dir);
         }

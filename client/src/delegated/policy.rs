@@ -5,10 +5,10 @@ use super::{BUCKET_KNOWLEDGE_TTL, CachedInode, Delegated, DelegatedDir, Observer
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
 use ebb_metaplane_protocol::batch::{
-    ALL, Batch, Batched, Change, IN_KERNEL_MAX, KEY_HEADROOM_BYTES, LISTED_MAX, Listing,
-    WANTED_MAX, Wanted,
+    ALL_DELEGATIONS, Batch, BatchReply, Change, DELEGATED_ENTRIES_MAX, IN_KERNEL_MAX,
+    KEY_HEADROOM_BYTES, Listing, WANTED_DIRS_MAX, WantedDelegations,
 };
-use ebb_metaplane_protocol::shards::of_inode;
+use ebb_metaplane_protocol::shards::shard_of_inode;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
@@ -89,10 +89,10 @@ impl<O: Observer> Delegated<O> {
         if streak < CHANGE_STREAK_MIN || !is_due || dir == InodeId::ROOT {
             return None;
         }
-        let names_max = streak.saturating_mul(NAMES_PER_CHANGE).min(LISTED_MAX);
+        let names_max = streak.saturating_mul(NAMES_PER_CHANGE).min(DELEGATED_ENTRIES_MAX);
         // A program that descends from a delegated directory is likely to descend further.
-        let is_deep = self.nodes.contains_key(&dir);
-        self.want(Wanted { dirs: vec![dir], is_deep, names_max })
+        let includes_subdirs = self.nodes.contains_key(&dir);
+        self.want(WantedDelegations { dirs: vec![dir], includes_subdirs, names_max })
     }
 
     fn streak(&self, dir: InodeId) -> u32 {
@@ -123,14 +123,22 @@ impl<O: Observer> Delegated<O> {
         let (last, _) = self.last_removal.filter(|(_, at)| now < *at + IDLE)?;
         let Some(held) = self.held.get_mut(&dir) else {
             let dirs = self.next_to_remove(dir)?;
-            return self.want(Wanted { dirs, is_deep: true, names_max: LISTED_MAX });
+            return self.want(WantedDelegations {
+                dirs,
+                includes_subdirs: true,
+                names_max: DELEGATED_ENTRIES_MAX,
+            });
         };
         if last != dir || held.is_closing || now < held.listing_requested_at + BUCKET_KNOWLEDGE_TTL
         {
             return None;
         }
         held.listing_requested_at = now;
-        self.want(Wanted { dirs: vec![dir], is_deep: false, names_max: LISTED_MAX })
+        self.want(WantedDelegations {
+            dirs: vec![dir],
+            includes_subdirs: false,
+            names_max: DELEGATED_ENTRIES_MAX,
+        })
     }
 
     /// The directories that a recursive removal will probably visit next, depth first. `first` is a
@@ -144,8 +152,8 @@ impl<O: Observer> Delegated<O> {
         let (mut dirs, mut at) = (vec![first], first);
         while let Some(parent) = self.nodes.get(&at).and_then(|node| self.held.get(&node.dir)) {
             let later = parent.names.values().flatten().skip_while(|inode| **inode != at).skip(1);
-            let most = parent.expected_removals.min(WANTED_MAX - dirs.len());
-            dirs.extend(later.take(LISTED_MAX as usize).filter(is_wanted).take(most));
+            let most = parent.expected_removals.min(WANTED_DIRS_MAX - dirs.len());
+            dirs.extend(later.take(DELEGATED_ENTRIES_MAX as usize).filter(is_wanted).take(most));
             at = parent.attr.inode;
         }
         Some(dirs)
@@ -161,8 +169,8 @@ impl<O: Observer> Delegated<O> {
         shard == self.shard_state.shard
     }
 
-    fn want(&mut self, wanted: Wanted) -> Option<u64> {
-        let shard = of_inode(*wanted.dirs.first()?, self.shards);
+    fn want(&mut self, wanted: WantedDelegations) -> Option<u64> {
+        let shard = shard_of_inode(*wanted.dirs.first()?, self.shards);
         let is_busy = self.wanting.is_some() || self.shard_state.is_recalled || self.is_return_due;
         if is_busy || !self.has_capacity() || !self.enter(shard) {
             return None;
@@ -174,7 +182,7 @@ impl<O: Observer> Delegated<O> {
 
     /// Handles the reply to the batch in flight, which was first sent at `sent`. If `reply` is
     /// `None`, the batch is lost, and the client gives up all delegations.
-    pub fn ended(&mut self, batch: &Batch, reply: Option<Batched>, sent: Instant, now: Instant) {
+    pub fn ended(&mut self, batch: &Batch, reply: Option<BatchReply>, sent: Instant, now: Instant) {
         self.discount_wait(now);
         self.queue.end();
         let has_asked = self.wanting.take_if(|number| *number == batch.number).is_some();
@@ -182,20 +190,28 @@ impl<O: Observer> Delegated<O> {
             _ if batch.session != self.session => {}
             None => self.give_up(),
             Some(_) if batch.shard != self.shard_state.shard => {}
-            Some(Batched { applied, listings, now: leader, is_delete_denied, is_memory_short }) => {
+            Some(BatchReply {
+                applied,
+                listings,
+                now: leader,
+                is_delete_denied,
+                is_memory_short,
+            }) => {
                 self.is_memory_short = is_memory_short;
                 (self.clock, self.is_delete_denied) = (Some((leader, sent, now)), is_delete_denied);
                 let shard_state = &mut self.shard_state;
-                shard_state.may_hold |= !applied.delegated.is_empty();
+                shard_state.may_hold |= !applied.delegated_dirs.is_empty();
                 shard_state.numbers = applied.numbers;
                 shard_state.numbers.skip_to(shard_state.next);
                 let is_recalled =
                     shard_state.may_hold && applied.is_recalled || shard_state.is_recalled;
-                listings.into_iter().for_each(|new| self.install(new, batch.wanted.is_deep, now));
+                listings.into_iter().for_each(|new| {
+                    self.install(new, batch.wanted_delegations.includes_subdirs, now)
+                });
                 if is_recalled {
-                    self.recall(batch.shard, ALL);
+                    self.recall(batch.shard, ALL_DELEGATIONS);
                 }
-                if !applied.dropped_in.is_empty() {
+                if !applied.dirs_with_dropped_changes.is_empty() {
                     self.give_up();
                 }
             }
@@ -215,7 +231,7 @@ impl<O: Observer> Delegated<O> {
         now: Instant,
     ) {
         let (dir, mut held) = (attr.inode, DelegatedDir::new(attr, KEY_HEADROOM_BYTES, now));
-        held.expected_removals = if expects_removals { WANTED_MAX } else { 0 };
+        held.expected_removals = if expects_removals { WANTED_DIRS_MAX } else { 0 };
         if let Some(DelegatedDir {
             open,
             in_kernel,
@@ -263,14 +279,14 @@ impl<O: Observer> Delegated<O> {
         Some(held)
     }
 
-    /// Handles the leader's recall of the delegation of `dir`, or with [`ALL`] of all delegations
-    /// in the metadata shard. The caller must call [`Self::tend`] afterwards.
+    /// Handles the leader's recall of the delegation of `dir`, or with [`ALL_DELEGATIONS`] of all
+    /// delegations in the metadata shard. The caller must call [`Self::tend`] afterwards.
     pub fn recall(&mut self, shard: u8, dir: InodeId) {
         if !self.enter(shard) {
             // This client has no delegations in that metadata shard, but the mount's previous
             // server process may have had some. All are returned.
-            self.push_in(shard, Change::returns(ALL));
-        } else if dir == ALL {
+            self.push_in(shard, Change::delegation_return(ALL_DELEGATIONS));
+        } else if dir == ALL_DELEGATIONS {
             (self.shard_state.may_hold, self.shard_state.is_recalled) = (true, true);
             self.held.values_mut().for_each(DelegatedDir::recall);
         } else if let Some(held) = self.held.get_mut(&dir) {
@@ -279,7 +295,7 @@ impl<O: Observer> Delegated<O> {
             // The client doesn't hold the directory, so it confirms the return at once. While a
             // request for delegations is in flight, the recall may have overtaken its reply; then
             // it is ignored, and the leader repeats it.
-            self.push(Change::returns(dir));
+            self.push(Change::delegation_return(dir));
         }
     }
 
@@ -291,7 +307,7 @@ impl<O: Observer> Delegated<O> {
     /// Starts to return all delegations, and drops their cached attributes. Queued changes were
     /// lost, so only the leader knows what exists.
     fn give_up(&mut self) {
-        self.recall(self.shard_state.shard, ALL);
+        self.recall(self.shard_state.shard, ALL_DELEGATIONS);
         self.nodes.clear();
         self.held.values_mut().for_each(|held| held.is_attr_exact = false);
     }
@@ -303,7 +319,7 @@ impl<O: Observer> Delegated<O> {
             |held: &DelegatedDir| held.names.values().all(Option::is_none) && held.open.is_empty();
         if self.wanting.is_none() && self.held.get(&dir).is_some_and(is_empty) {
             self.take_held(dir);
-            self.push(Change::returns(dir));
+            self.push(Change::delegation_return(dir));
         }
     }
 
@@ -370,7 +386,7 @@ impl<O: Observer> Delegated<O> {
         }
         if self.held.is_empty() && self.shard_state.may_hold {
             (self.shard_state.may_hold, self.shard_state.is_recalled) = (false, false);
-            self.push(Change::returns(ALL));
+            self.push(Change::delegation_return(ALL_DELEGATIONS));
         }
         open
     }

@@ -2,7 +2,7 @@
 //! in order, one at a time.
 
 use ebb_dataplane_protocol::SessionId;
-use ebb_metaplane_protocol::batch::{Batch, CHANGES_MAX, Change, Wanted};
+use ebb_metaplane_protocol::batch::{Batch, CHANGES_PER_BATCH_MAX, Change, WantedDelegations};
 use std::collections::VecDeque;
 
 /// When the queue has this many batches, including the one in flight, new changes wait.
@@ -36,8 +36,8 @@ impl Queue {
     fn open(&mut self, session: SessionId, shard: u8, bytes: usize) -> &mut Batch {
         let fits = self.waiting.back().is_some_and(|batch| {
             (batch.session, batch.shard) == (session, shard)
-                && batch.wanted.dirs.is_empty()
-                && batch.changes.len() < CHANGES_MAX
+                && batch.wanted_delegations.dirs.is_empty()
+                && batch.changes.len() < CHANGES_PER_BATCH_MAX
                 && self.bytes + bytes <= self.bytes_max
         });
         if !fits {
@@ -64,8 +64,8 @@ impl Queue {
     }
 
     /// Adds a request for the delegations in `wanted` to the last waiting batch, or to a new batch.
-    pub(super) fn want(&mut self, session: SessionId, shard: u8, wanted: Wanted) {
-        self.open(session, shard, 0).wanted = wanted;
+    pub(super) fn want(&mut self, session: SessionId, shard: u8, wanted: WantedDelegations) {
+        self.open(session, shard, 0).wanted_delegations = wanted;
     }
 
     /// Takes the next batch for sending. `None`: no batch waits, or the previous batch has no reply

@@ -3,14 +3,16 @@
 #![expect(clippy::disallowed_methods, reason = "only the clock makes a first `Instant`")]
 
 use super::*;
-use ebb_metaplane_protocol::batch::{ALL, Applied, BYTES_MAX, Batched, IN_KERNEL_MAX, Listing};
-use ebb_metaplane_protocol::shards::of_inode;
+use ebb_metaplane_protocol::batch::{
+    ALL_DELEGATIONS, BATCH_BYTES_MAX, BatchOutcome, BatchReply, IN_KERNEL_MAX, Listing,
+};
+use ebb_metaplane_protocol::shards::shard_of_inode;
 use std::collections::BTreeSet;
 
 /// A directory of one of two metadata shards.
 fn dir_in(shard: u8) -> InodeId {
     let mut all = (0..).map(|origin| InodeId(9).with_origin(origin));
-    all.find(|dir| of_inode(*dir, 2) == shard).expect("an origin")
+    all.find(|dir| shard_of_inode(*dir, 2) == shard).expect("an origin")
 }
 
 /// Makes changes in a directory until the client asks for it, and lets it have the directory.
@@ -18,10 +20,10 @@ fn ask(core: &mut Delegated, dir: InodeId, now: Instant) -> Option<()> {
     core.in_session(SessionId(1), 2);
     (0..999).find_map(|_| core.before_change(dir, now))?;
     let attr = Attr { inode: dir, kind: FileKind::Directory, ..crate::lease::tests::attr(0, 0) };
-    let numbers = Numbers(vec![(100, 200)]);
-    let applied = Applied { delegated: vec![dir], numbers, ..Applied::default() };
+    let numbers = ReservedInodeNumbers(vec![(100, 200)]);
+    let applied = BatchOutcome { delegated_dirs: vec![dir], numbers, ..BatchOutcome::default() };
     let (batch, listings) = (core.queue.take()?, vec![Listing { attr, entries: Vec::new() }]);
-    core.ended(&batch, Some(Batched { applied, listings, ..Batched::default() }), now, now);
+    core.ended(&batch, Some(BatchReply { applied, listings, ..BatchReply::default() }), now, now);
     Some(())
 }
 
@@ -32,9 +34,12 @@ fn a_client_has_delegations_in_one_metadata_shard_at_a_time() {
     assert_eq!(ask(&mut core, dir_in(1), now), None);
     core.tend(now + IDLE);
     let batch = core.queue.take().expect("a return");
-    assert_eq!((batch.shard, &batch.changes[..]), (0, &[Change::returns(ALL)][..]));
+    assert_eq!(
+        (batch.shard, &batch.changes[..]),
+        (0, &[Change::delegation_return(ALL_DELEGATIONS)][..])
+    );
     assert_eq!(ask(&mut core, dir_in(1), now), None, "the first shard may be away");
-    core.ended(&batch, Some(Batched::default()), now, now);
+    core.ended(&batch, Some(BatchReply::default()), now, now);
     ask(&mut core, dir_in(1), now).expect("it asks");
 }
 
@@ -77,7 +82,7 @@ fn a_client_asks_for_a_delegation_although_each_request_is_slow() {
 fn a_directory_that_is_recalled_during_a_request_is_returned_at_once() {
     let (dir, now) = (dir_in(0), Instant::now());
     let returns_with = |files: usize, recalled: Option<InodeId>, has_request: bool, at: Instant| {
-        let mut core = Delegated::new(Queue::new(0, BYTES_MAX), ());
+        let mut core = Delegated::new(Queue::new(0, BATCH_BYTES_MAX), ());
         ask(&mut core, dir, now).expect("it asks");
         let mut inodes = BTreeSet::from([dir]);
         for n in 0..files {
@@ -96,11 +101,11 @@ fn a_directory_that_is_recalled_during_a_request_is_returned_at_once() {
         core.tend(at + IDLE);
         let listed = Change::returns_early(dir, Vec::from_iter(inodes));
         let changes = core.queue.take()?.changes;
-        assert_eq!(changes.last(), Some(&Change::returns(ALL)));
+        assert_eq!(changes.last(), Some(&Change::delegation_return(ALL_DELEGATIONS)));
         Some(changes.contains(&listed))
     };
     assert_eq!(returns_with(3, Some(dir), true, now), Some(true));
-    assert_eq!(returns_with(IN_KERNEL_MAX - 1, Some(ALL), true, now), Some(true));
+    assert_eq!(returns_with(IN_KERNEL_MAX - 1, Some(ALL_DELEGATIONS), true, now), Some(true));
     let waiting = [(3, None, true), (3, Some(dir), false), (IN_KERNEL_MAX, Some(dir), true)];
     for (files, recalled, has_request) in waiting {
         let at = |time| returns_with(files, recalled, has_request, time);

@@ -6,11 +6,11 @@ use crate::journal::call::SystemCall;
 use crate::journal::file::{EXTENT_BYTES, Entry, Extent, Journal};
 use crate::journal::saved::{Record, SavedBatch, SavedChange};
 use ebb_dataplane_protocol::{InodeId, codec};
-use ebb_metaplane_protocol::batch::{BYTES_MAX, Batch, Change};
+use ebb_metaplane_protocol::batch::{BATCH_BYTES_MAX, Batch, Change};
 use std::io;
 use std::sync::Arc;
 
-const _: () = assert!(BYTES_MAX <= EXTENT_BYTES);
+const _: () = assert!(BATCH_BYTES_MAX <= EXTENT_BYTES);
 
 /// The journal's copy of one batch of queued changes.
 #[derive(Debug)]

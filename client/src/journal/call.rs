@@ -188,7 +188,7 @@ pub(crate) fn effect_of(op: &Op) -> Option<Effect> {
     let touches = op.touches();
     match op {
         Op::Commit(_) | Op::Publish(_) => None,
-        _ if touches.is_private => None,
+        _ if touches.is_invisible_to_others => None,
         _ if touches.names().next().is_some() => Some(Effect::Names),
         _ if touches.truncates || matches!(op, Op::Extend { .. }) => Some(Effect::Size),
         _ => Some(Effect::Attributes),

@@ -152,7 +152,7 @@ mod tests {
     use super::*;
     use ebb_dataplane_protocol::{InlineData, codec, crc32c};
     use ebb_metaplane_protocol::attr::{FileKind, TimeChange};
-    use ebb_metaplane_protocol::batch::{Act, Stat};
+    use ebb_metaplane_protocol::batch::{ChangeKind, DelegatedAttrs};
 
     #[test]
     fn the_encoding_of_records_changes_only_with_the_format() {
@@ -202,8 +202,10 @@ mod tests {
         let encoded = records.map(|record| codec::encode(&record));
         assert!(encoded.iter().all(|bytes| bytes.len() <= 1_020), "each record fits into a slot");
         let (name, inline_data) = (vec![b'n'; 9], Some(InlineData(vec![35; 9])));
-        let stat = Stat { mode: 36, gid: 37, mtime: Time(38), ..Stat::default() };
-        let act = Act::Make { name, at: Time(39), kind: FileKind::Symlink, stat, inline_data };
+        let stat =
+            DelegatedAttrs { mode: 36, gid: 37, mtime: Time(38), ..DelegatedAttrs::default() };
+        let act =
+            ChangeKind::Make { name, at: Time(39), kind: FileKind::Symlink, stat, inline_data };
         let change = Change { dir: InodeId(40), inode, act };
         let (most, change) = (change.bytes(), codec::encode(&SavedChange { call, change }));
         assert!(change.len() + 4 <= most, "a batch fits into an extent");

@@ -7,10 +7,10 @@ use crate::lease::{Cache, Counts, LeasedOpen, Ticket};
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::Attr;
-use ebb_metaplane_protocol::batch::{Act, Change};
-use ebb_metaplane_protocol::lease::{Changed, Lease, Watch, WatchReply, shard_of};
-use ebb_metaplane_protocol::query::{Ahead, Fetched, LeasedPage, PAGE_ENTRIES_MAX};
-use ebb_metaplane_protocol::touches::{Place, Touches};
+use ebb_metaplane_protocol::batch::{Change, ChangeKind};
+use ebb_metaplane_protocol::lease::{CacheUpdate, Lease, Watch, WatchReply, shard_of};
+use ebb_metaplane_protocol::query::{Fetched, LeasedPage, PAGE_ENTRIES_MAX, Prefetch};
+use ebb_metaplane_protocol::touches::{NameInDir, Touches};
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
 use futures::future::BoxFuture;
 use std::collections::{BTreeMap, HashSet};
@@ -53,7 +53,7 @@ pub(crate) enum Opening {
     Cached(Box<LeasedOpen>),
     /// The caller must ask the leader for an open lease, and may prefetch the listed files with the
     /// same request.
-    Fetch(Ticket, Ahead),
+    Fetch(Ticket, Prefetch),
     /// The client has no valid metadata lease now, so the file must be opened with a handle.
     NoLease,
 }
@@ -95,9 +95,9 @@ pub(crate) struct NamedInodes {
 }
 
 impl NamedInodes {
-    pub(crate) fn of(touches: &Touches<'_>, at: impl Fn(Place<'_>) -> Option<InodeId>) -> Self {
-        let all = [touches.removes, touches.adds].map(|place| at(place?));
-        Self { ends: touches.ends().and_then(at), all }
+    pub(crate) fn of(touches: &Touches<'_>, at: impl Fn(NameInDir<'_>) -> Option<InodeId>) -> Self {
+        let all = [touches.removed_name, touches.added_name].map(|place| at(place?));
+        Self { ends: touches.unlinked_name().and_then(at), all }
     }
 }
 
@@ -169,7 +169,7 @@ impl MetadataCache {
     }
 
     /// The inode that a name had when it was cached.
-    pub(crate) fn cached_inode(&self, place: Place<'_>) -> Option<InodeId> {
+    pub(crate) fn cached_inode(&self, place: NameInDir<'_>) -> Option<InodeId> {
         self.cache().remembers(place.dir, place.name)
     }
 
@@ -263,13 +263,13 @@ impl MetadataCache {
         forgotten: &mut Forgotten,
         ticket: Ticket,
         op: &Op,
-        changed: &Changed,
+        changed: &CacheUpdate,
     ) {
         self.end_change(forgotten, |cache| {
             for attr in &changed.attrs {
                 cache.store(ticket, changed.lease, attr);
             }
-            if let (Some(place), Some(attr)) = (op.touches().adds, &changed.entry) {
+            if let (Some(place), Some(attr)) = (op.touches().added_name, &changed.entry) {
                 cache.store_entry(ticket, changed.lease, place.dir, place.name, Some(attr));
             }
         });
@@ -298,7 +298,7 @@ impl MetadataCache {
         fetched: &mut Fetched,
     ) -> Option<LeasedOpen> {
         let (mut cache, lease) = (self.cache(), fetched.lease);
-        fetched.ahead.retain(|file| cache.store_leased_file(ticket, lease, file));
+        fetched.prefetch.retain(|file| cache.store_leased_file(ticket, lease, file));
         cache.store_listings(ticket, lease, &fetched.listings);
         let own =
             cache.store_leased_file(ticket, lease, &fetched.file).then(|| fetched.file.clone());
@@ -468,7 +468,8 @@ impl MetadataCache {
         // A directory that still has entries stays cached: its removal will fail, and the kernel
         // may go on using those entries.
         let ends = named.ends.filter(|inode| !cache.has_entry(*inode));
-        let stay = named.all.into_iter().flatten().chain(touches.inode.filter(|_| touches.changes));
+        let stay =
+            named.all.into_iter().flatten().chain(touches.inode.filter(|_| touches.changes_attrs));
         let own: Vec<InodeId> = stay.filter(|inode| Some(*inode) != ends).collect();
         let changed = touches.names().map(|place| (place.dir, place.name));
         let mut leases = BTreeMap::new();
@@ -509,10 +510,10 @@ impl MetadataCache {
     pub(crate) fn invalidate_for_queued(&self, change: &Change, dropped: &mut Vec<(InodeId, u64)>) {
         let mut cache = self.cache();
         let (inode, name) = match &change.act {
-            Act::Return { .. } => return,
-            Act::Set { .. } => (change.inode, &b""[..]),
-            Act::Make { name, .. } => (change.dir, &name[..]),
-            Act::Remove { name, .. } => {
+            ChangeKind::Return { .. } => return,
+            ChangeKind::Set { .. } => (change.inode, &b""[..]),
+            ChangeKind::Make { name, .. } => (change.dir, &name[..]),
+            ChangeKind::Remove { name, .. } => {
                 dropped.extend(cache.forgets(&[change.inode]));
                 (change.dir, &name[..])
             }
@@ -555,7 +556,7 @@ impl MetadataCache {
         *forgetting = self.forgotten(&cleared, InvalidationCause::All).max(*forgetting);
         // A callback for a recall takes locks of open files.
         drop(forgetting);
-        let used = self.forgotten(&answer.recalled, InvalidationCause::Others);
+        let used = self.forgotten(&answer.recalled_inodes, InvalidationCause::Others);
         let mut forgetting = self.forgetting();
         *forgetting = used.max(*forgetting);
     }

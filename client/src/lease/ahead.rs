@@ -14,7 +14,7 @@ use super::{Cache, Ticket};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::FileKind;
 use ebb_metaplane_protocol::lease::Lease;
-use ebb_metaplane_protocol::query::{AHEAD_MAX, Ahead, DirEntry};
+use ebb_metaplane_protocol::query::{DirEntry, PREFETCH_FILES_MAX, Prefetch};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
@@ -44,7 +44,7 @@ impl Streak {
 
     fn count(&mut self, follows: bool, now: Instant) {
         let length = self.length_at(now);
-        self.length = if follows { (length + 1).min(AHEAD_MAX) } else { length / 2 };
+        self.length = if follows { (length + 1).min(PREFETCH_FILES_MAX) } else { length / 2 };
         self.last = Some(now);
     }
 }
@@ -104,11 +104,11 @@ impl Cache {
     /// Chooses what the request to open `inode` prefetches: the next files without a cached open
     /// lease, and the next directories without a cached listing. `age_max` is as in
     /// [`Self::open_cached`].
-    pub fn ahead_of(&self, inode: InodeId, now: Instant, age_max: Duration) -> Ahead {
+    pub fn ahead_of(&self, inode: InodeId, now: Instant, age_max: Duration) -> Prefetch {
         if self.open_streak.length < OPEN_STREAK_MIN {
-            return Ahead::default();
+            return Prefetch::default();
         }
-        let files = (2 * self.open_streak.length).min(AHEAD_MAX);
+        let files = (2 * self.open_streak.length).min(PREFETCH_FILES_MAX);
         let (mut next, mut at) = (Vec::new(), self.listed_place(inode));
         for _ in 0..ENTRIES_SCANNED_PER_OPEN_MAX {
             let Some((dir, after)) = at.filter(|_| next.len() < files as usize) else { break };
@@ -130,7 +130,7 @@ impl Cache {
                 _ => {}
             }
         }
-        Ahead { next, files }
+        Prefetch { next, files }
     }
 
     /// Caches the complete directory listings that the reply to an open has prefetched.

@@ -9,7 +9,9 @@ use ebb_dataplane_protocol::SignedGrant;
 use ebb_dataplane_protocol::seeds::seeds;
 use ebb_metaplane_protocol::attr::FileKind;
 use ebb_metaplane_protocol::lease::{Lease, OPEN_LEASES_PER_SESSION_MAX, WatchReply};
-use ebb_metaplane_protocol::query::{AHEAD_MAX, DirEntry, KnownPart, LeasedFile, LeasedPage};
+use ebb_metaplane_protocol::query::{
+    DirEntry, KnownPart, LeasedFile, LeasedPage, PREFETCH_FILES_MAX,
+};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{Rng, SeedableRng};
@@ -62,7 +64,12 @@ impl Program {
     }
 
     fn page(&self, dir: InodeId, lease: Lease) -> LeasedPage {
-        LeasedPage { entries: self.tree[&dir].clone(), end: true, lease, compared: true }
+        LeasedPage {
+            entries: self.tree[&dir].clone(),
+            end: true,
+            lease,
+            is_checked_against_s3: true,
+        }
     }
 
     fn list(&mut self, dir: InodeId) -> Vec<DirEntry> {
@@ -150,7 +157,7 @@ fn few_files_are_fetched_for_a_program_that_picks_files_or_stops() {
         let mut files = program.files(TOP);
         files[..200].iter().for_each(|file| program.read(*file));
         let in_vain = files[200..].iter().filter(|file| program.fetched.contains(file)).count();
-        assert!(in_vain <= AHEAD_MAX as usize, "seed {seed}: {in_vain} after a streak");
+        assert!(in_vain <= PREFETCH_FILES_MAX as usize, "seed {seed}: {in_vain} after a streak");
 
         program.now += Duration::from_secs(2);
         program.fetched.clear();
@@ -188,7 +195,7 @@ fn only_a_whole_page_that_was_compared_is_a_listing() {
     let parts: [(&[u8], Change); 4] = [
         (b"after", |_| ()),
         (b"", |page| page.end = false),
-        (b"", |page| page.compared = false),
+        (b"", |page| page.is_checked_against_s3 = false),
         (b"", |page| page.entries[0].known = KnownPart::Kind),
     ];
     for (case, (after, change)) in parts.into_iter().enumerate() {
@@ -207,13 +214,13 @@ fn cached_open_leases_are_bounded_and_each_is_returned() {
     let (files, mut returned) = (OPEN_LEASES_PER_SESSION_MAX as u64, 0);
     for file in 0..files {
         p.read(InodeId(1_000_000 + file));
-        returned += p.cache.watch(0).returned.len() as u64;
+        returned += p.cache.watch(0).returned_open_leases.len() as u64;
         assert!(file - returned <= files / 2, "{file} open leases, {returned} returned");
     }
     for _ in 0..10 {
         p.now += Duration::from_secs(30);
         p.cache.expire(p.now);
-        returned += p.cache.watch(0).returned.len() as u64;
+        returned += p.cache.watch(0).returned_open_leases.len() as u64;
     }
     assert_eq!(returned, files);
 }

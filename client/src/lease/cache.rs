@@ -5,7 +5,9 @@ use super::open_leases::OpenLeases;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
-use ebb_metaplane_protocol::lease::{DRIFT, GRACE_MAX, Lease, Watch, WatchReply, shard_of};
+use ebb_metaplane_protocol::lease::{
+    CLOCK_DRIFT_MAX, GRACE_MAX, Lease, Watch, WatchReply, shard_of,
+};
 use ebb_metaplane_protocol::op::Name;
 use ebb_metaplane_protocol::query::{DirEntry, KnownPart, LeasedPage};
 use std::collections::BTreeMap;
@@ -148,8 +150,8 @@ impl Cache {
     pub fn watch(&mut self, shard: u8) -> Watch {
         let of = self.grantors.entry(shard).or_default();
         of.call = of.call.max(self.calls_above) + 1;
-        let (epoch, call, forgotten) = (of.epoch, of.call, of.forgotten);
-        let mut watch = Watch { epoch, call, forgotten, ..Watch::default() };
+        let (epoch, call_number, last_completed_recall) = (of.epoch, of.call, of.forgotten);
+        let mut watch = Watch { epoch, call_number, last_completed_recall, ..Watch::default() };
         self.open_leases.add_returns(shard, &mut watch);
         watch
     }
@@ -189,7 +191,7 @@ impl Cache {
     /// before it returns.
     pub fn answered(&mut self, shard: u8, watch: &Watch, sent: Instant, answer: &WatchReply) {
         let of = self.grantors.entry(shard).or_default();
-        if watch.call < of.first_call {
+        if watch.call_number < of.first_call {
             return;
         }
         if answer.epoch != of.epoch {
@@ -202,17 +204,17 @@ impl Cache {
         if answer.epoch == 0 {
             return;
         }
-        for inode in &answer.recalled {
+        for inode in &answer.recalled_inodes {
             self.drop_inode(*inode);
         }
-        self.counts.recalls += answer.recalled.len() as u64;
-        for (inode, _) in &answer.wanted {
+        self.counts.recalls += answer.recalled_inodes.len() as u64;
+        for (inode, _) in &answer.recalled_open_leases {
             self.drop_inode(*inode);
         }
         let of = self.grantors.entry(shard).or_default();
-        of.forgotten = of.forgotten.max(answer.through);
+        of.forgotten = of.forgotten.max(answer.last_recall_number);
         let lease = Duration::from_millis(answer.lease_ms.into());
-        if let Some(lease) = lease.checked_sub(DRIFT) {
+        if let Some(lease) = lease.checked_sub(CLOCK_DRIFT_MAX) {
             of.until = of.until.max(Some(sent + lease));
         }
     }
@@ -461,9 +463,9 @@ impl Cache {
 
     /// Caches the reply to a request for the page of `dir`'s listing that follows the name `after`.
     pub fn store_listed(&mut self, ticket: Ticket, dir: InodeId, after: &[u8], page: &LeasedPage) {
-        let is_all = page.compared && page.end && after.is_empty();
+        let is_all = page.is_checked_against_s3 && page.end && after.is_empty();
         self.store_page(ticket, page.lease, dir, &page.entries, is_all);
-        if page.compared && !is_all {
+        if page.is_checked_against_s3 && !is_all {
             self.compared(&page.entries, ticket.at);
         }
     }

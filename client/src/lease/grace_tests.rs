@@ -195,7 +195,7 @@ impl Sim {
                     mount.forgotten(&mount.cache.dirs_cleared_by(shard, &answer));
                 }
                 mount.cache.answered(shard, &watch, sent, &answer);
-                mount.forgotten(&answer.recalled);
+                mount.forgotten(&answer.recalled_inodes);
             }
         }
     }

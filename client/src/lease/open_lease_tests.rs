@@ -8,7 +8,7 @@ use super::*;
 use ebb_dataplane_protocol::hash::HashSet;
 use ebb_dataplane_protocol::seeds::seeds;
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::lease::{LEASE, Lease, Watch, WatchReply};
+use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, Lease, Watch, WatchReply};
 use ebb_voter::leases::{Leases, OpenLeaseTable};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -172,7 +172,7 @@ impl Sim {
         self.term += 1;
         self.leases.lead(0, self.term);
         self.open_leases.lead(self.term);
-        self.serves_from = self.now + LEASE;
+        self.serves_from = self.now + CACHE_LEASE_DURATION;
     }
 
     /// Each command is a log entry, proposed by the present leader.
@@ -325,7 +325,7 @@ impl Sim {
         let (now, without) = (self.now, self.without);
         let c = &mut self.clients[client];
         if let Some((watch, sent)) = &c.calling
-            && now >= *sent + LEASE
+            && now >= *sent + CACHE_LEASE_DURATION
         {
             c.cache.not_sent(watch);
             c.calling = None;
@@ -401,27 +401,27 @@ impl Sim {
                     return;
                 }
                 if without == Break::NoNumbers {
-                    watch.returned.iter_mut().for_each(|r| r.1 = u64::MAX);
+                    watch.returned_open_leases.iter_mut().for_each(|r| r.1 = u64::MAX);
                 }
-                self.open_leases.returned(session(client), &watch.returned);
+                self.open_leases.returned(session(client), &watch.returned_open_leases);
                 let mut answer = self.leases.watch(session(client), &watch, now);
-                if watch.settled != 0 && watch.settled == answer.epoch
+                if watch.open_leases_epoch != 0 && watch.open_leases_epoch == answer.epoch
                     || without == Break::SettledEarly
                 {
                     self.open_leases.settled(session(client), answer.epoch);
                 }
-                answer.wanted = self.open_leases.wanted(session(client));
+                answer.recalled_open_leases = self.open_leases.wanted(session(client));
                 self.send(client, Message::WatchReply { watch, sent, answer });
             }
             Message::WatchReply { watch, sent, answer } => {
                 let c = &mut self.clients[client];
-                if c.calling.as_ref().is_none_or(|(w, _)| w.call != watch.call) {
+                if c.calling.as_ref().is_none_or(|(w, _)| w.call_number != watch.call_number) {
                     return;
                 }
                 c.calling = None;
                 c.cache.answered(0, &watch, sent, &answer);
-                c.cache.wanted(&answer.wanted);
-                c.wanted = answer.wanted.iter().map(|w| w.0).collect();
+                c.cache.wanted(&answer.recalled_open_leases);
+                c.wanted = answer.recalled_open_leases.iter().map(|w| w.0).collect();
             }
             Message::Open { file, local } => {
                 let exists = self.files.get_mut(&file).is_some_and(|f| {

@@ -8,7 +8,7 @@ use super::{Cache, Recent, Ticket};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{InodeId, SignedGrant};
 use ebb_metaplane_protocol::attr::Attr;
-use ebb_metaplane_protocol::lease::{Lease, RETURNED_MAX, Watch, shard_of};
+use ebb_metaplane_protocol::lease::{Lease, RETURNED_LEASES_MAX, Watch, shard_of};
 use ebb_metaplane_protocol::query::{DirEntry, LeasedFile};
 use std::time::{Duration, Instant};
 
@@ -222,7 +222,7 @@ impl Cache {
     /// Takes back the lease returns of a watch call that got no reply, so that the next watch call
     /// reports them.
     pub fn not_sent(&mut self, watch: &Watch) {
-        self.open_leases.returned.extend_from_slice(&watch.returned);
+        self.open_leases.returned.extend_from_slice(&watch.returned_open_leases);
     }
 }
 
@@ -231,7 +231,7 @@ impl OpenLeases {
     /// about to be sent there.
     pub(super) fn add_returns(&mut self, shard: u8, watch: &mut Watch) {
         let own = self.returned.extract_if(.., |(_, number)| shard_of(*number) == shard);
-        watch.returned = own.take(RETURNED_MAX).collect();
-        watch.settled = self.settled.get(&shard).copied().unwrap_or(0);
+        watch.returned_open_leases = own.take(RETURNED_LEASES_MAX).collect();
+        watch.open_leases_epoch = self.settled.get(&shard).copied().unwrap_or(0);
     }
 }

@@ -7,7 +7,7 @@ use super::*;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{ContentId, Generation, InodeId, Lineage, SessionId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind, Time};
-use ebb_metaplane_protocol::lease::{LEASE, Lease, SHARD_SHIFT, Watch, WatchReply};
+use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, Lease, SHARD_SHIFT, Watch, WatchReply};
 use ebb_voter::leases::{Leases, RecallExemption};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -35,7 +35,7 @@ pub(crate) fn attr(inode: usize, version: u64) -> Attr {
         mtime: Time(0),
         ctime: Time(0),
         etag: Default::default(),
-        is_implied: false,
+        is_implied_dir: false,
         generation: Generation(0),
         content: ContentId(0),
         lineage: Lineage(0),
@@ -354,7 +354,7 @@ impl Sim {
             return;
         }
         let watch = self.clients[client].watch(shard as u8);
-        self.calling[client][shard] = Some(watch.call);
+        self.calling[client][shard] = Some(watch.call_number);
         let sent = self.now;
         if self.rng.random_range(0..5) == 0 {
             self.send(client, Message::Watch { shard, watch: watch.clone(), sent });
@@ -451,16 +451,16 @@ impl Sim {
             }
             Message::Watch { mut watch, sent, .. } => {
                 if self.without == Break::LateCall {
-                    watch.call += self.rng.random_range(0..1_000_000);
+                    watch.call_number += self.rng.random_range(0..1_000_000);
                 }
                 let mut answer = self.leases[shard].watch(session(client), &watch, self.now);
-                if answer.recalled.is_empty() {
+                if answer.recalled_inodes.is_empty() {
                     // Delayed for a while, as in the real server; the reply has the recalls that
                     // came meanwhile.
-                    (answer.recalled, answer.through) =
+                    (answer.recalled_inodes, answer.last_recall_number) =
                         self.leases[shard].recalls(session(client), answer.epoch);
                 }
-                self.recalls += answer.recalled.len() as u64;
+                self.recalls += answer.recalled_inodes.len() as u64;
                 self.send(client, Message::WatchReply { shard, watch, sent, answer });
             }
             _ => {}
@@ -532,7 +532,7 @@ impl Sim {
             }
             Message::WatchReply { shard, watch, sent, mut answer } => {
                 // The reply to a repetition belongs to the same call.
-                if self.calling[client][shard] != Some(watch.call)
+                if self.calling[client][shard] != Some(watch.call_number)
                     && self.without != Break::LateCall
                 {
                     return;
@@ -540,7 +540,7 @@ impl Sim {
                 self.calling[client][shard] = None;
                 let sent = if self.without == Break::FromArrival { self.now } else { sent };
                 if self.without == Break::NotForgotten {
-                    answer.recalled.clear();
+                    answer.recalled_inodes.clear();
                 }
                 if self.without == Break::EpochKept {
                     cache.take_epoch(shard as u8, answer.epoch);
@@ -562,7 +562,7 @@ impl Sim {
                 let shard = self.rng.random_range(0..SHARDS);
                 self.terms[shard] += 1;
                 self.leases[shard].lead(shard as u8, self.terms[shard]);
-                self.serves_from[shard] = self.now + LEASE;
+                self.serves_from[shard] = self.now + CACHE_LEASE_DURATION;
                 // Replies of the earlier leader are refused; the clients send their requests again.
                 let (refused, rest) =
                     std::mem::take(&mut self.waiting).into_iter().partition(|w| w.0 == shard);
@@ -766,16 +766,16 @@ fn every_part_of_the_rules_is_needed() {
 fn a_client_that_confirms_recalls_slowly_loses_its_lease() {
     let (mut leader, mut now, session) = (Leases::default(), Instant::now(), SessionId(1));
     leader.lead(0, 1);
-    let mut watch = Watch { call: 1, ..Watch::default() };
+    let mut watch = Watch { call_number: 1, ..Watch::default() };
     watch.epoch = leader.watch(session, &watch, now).epoch;
     let inodes: Vec<InodeId> = (1..20_000).map(InodeId).collect();
     leader.grant(session, &inodes, now).expect("leased");
     let (changes, began) = (leader.applied(&[], &inodes, None, now), now);
     while leader.is_pending(&changes) {
-        watch.call += 1;
-        watch.forgotten = leader.watch(session, &watch, now).through;
-        now += LEASE / 2;
+        watch.call_number += 1;
+        watch.last_completed_recall = leader.watch(session, &watch, now).last_recall_number;
+        now += CACHE_LEASE_DURATION / 2;
         leader.expire(now);
     }
-    assert!(now - began <= 2 * LEASE, "{:?}", now - began);
+    assert!(now - began <= 2 * CACHE_LEASE_DURATION, "{:?}", now - began);
 }

@@ -12,7 +12,7 @@ use crate::base::error::ClientError;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::shared::Shared;
 use crate::open::writer::{UnsentSegments, check_end_offset};
-use ebb_metaplane_protocol::lock::{LockMode, NO_FILE, end};
+use ebb_metaplane_protocol::lock::{APPEND_LOCK_FILE, LockMode, end};
 use ebb_metaplane_protocol::{FsError, Op};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -142,8 +142,12 @@ impl OpenInode {
             // now belongs to that newer open inode, so it is not returned.
             return committed;
         }
-        let op =
-            Op::Lock { inode: self.id, file: NO_FILE, lock: end(LockMode::Unlock), wait: false };
+        let op = Op::Lock {
+            inode: self.id,
+            file: APPEND_LOCK_FILE,
+            lock: end(LockMode::Unlock),
+            wait: false,
+        };
         match self.shared.cluster.mutate_with_deadline(op, Some(claim.epoch), deadline).await {
             // These errors count as success: the claim to append has already ended, with the
             // session or with the file's last handle.

@@ -72,7 +72,9 @@ impl OpenInode {
             .next_back()
             .copied()
             .filter(|_| state.last_ack_change_number > changes);
-        for (generation, end) in done.ends.iter().filter(|(of, _)| Some(*of) != still_pending) {
+        for (generation, end) in
+            done.end_offsets.iter().filter(|(of, _)| Some(*of) != still_pending)
+        {
             if state.ends.get(generation).is_some_and(|now| now <= end) {
                 state.ends.remove(generation);
             }
@@ -216,7 +218,7 @@ impl OpenInode {
         // The changes are merged as if applied in order: a later chown clears the set-ID bits of an
         // earlier deferred mode, but not those of a mode that is set afterwards.
         state.set.mode =
-            state.set.mode.map(|mode| set.mode_over(mode, FileKind::File)).or(set.mode);
+            state.set.mode.map(|mode| set.mode_after_change(mode, FileKind::File)).or(set.mode);
         state.set.uid = set.uid.or(state.set.uid);
         state.set.gid = set.gid.or(state.set.gid);
         state.set.atime = set.atime.map(fixed).or(state.set.atime);

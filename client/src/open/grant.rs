@@ -23,7 +23,7 @@ pub(crate) struct GrantState {
 
 impl GrantState {
     pub(crate) fn new(signed: SignedGrant, epoch: u64) -> Result<Self> {
-        let grant = signed.peek().map_err(|e| ClientError::Metadata(e.to_string()))?;
+        let grant = signed.decode_unverified().map_err(|e| ClientError::Metadata(e.to_string()))?;
         Ok(Self { signed, grant, epoch })
     }
 

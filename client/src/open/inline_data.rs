@@ -11,7 +11,7 @@ use crate::journal::call::unless_interrupted_before_effect;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::phase::Phase;
 use ebb_dataplane_protocol::InlineData;
-use ebb_metaplane_protocol::batch::Stat;
+use ebb_metaplane_protocol::batch::DelegatedAttrs;
 
 impl InodeState {
     /// Whether the metadata plane doesn't know that the file is open: it is open at most once,
@@ -67,7 +67,8 @@ impl OpenInode {
             }
             let has_data = is_last || !state.buffer.is_empty();
             let data = || has_data.then(|| InlineData(state.buffer.contiguous_bytes()));
-            let decided = core.fill(self.id, Stat::from(&state.effective_attr()), data, now);
+            let decided =
+                core.fill(self.id, DelegatedAttrs::from(&state.effective_attr()), data, now);
             if let Decided::Made(attr) = &decided {
                 // The journal now has the bytes as part of the queued batch, so the buffer's
                 // segments and their journal copies can be dropped.

@@ -370,7 +370,7 @@ impl InodeState {
             TimeChange::Now => crate::base::now(),
         };
         let SetAttr { mode: _, uid, gid, size: _, atime, mtime } = self.set;
-        a.mode = self.set.mode_over(a.mode, a.kind);
+        a.mode = self.set.mode_after_change(a.mode, a.kind);
         a.uid = uid.unwrap_or(a.uid);
         a.gid = gid.unwrap_or(a.gid);
         a.atime = atime.map_or(a.atime, at);
@@ -379,7 +379,7 @@ impl InodeState {
 
     /// Permission bits, with uncommitted changes.
     pub(crate) fn mode(&self) -> u32 {
-        self.set.mode_over(self.attr.mode, self.attr.kind)
+        self.set.mode_after_change(self.attr.mode, self.attr.kind)
     }
 
     /// Whether there is something to commit.
@@ -402,7 +402,7 @@ impl InodeState {
             }
             CommitWrite {
                 inode: self.attr.inode,
-                ends: self.ends.iter().map(|(g, e)| (*g, *e)).collect(),
+                end_offsets: self.ends.iter().map(|(g, e)| (*g, *e)).collect(),
                 mtime: set.mtime.and(self.ctime).or(self.mtime),
                 set,
             }

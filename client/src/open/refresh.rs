@@ -137,8 +137,9 @@ impl OpenInode {
     /// each end offset that makes the file longer, and once more if it has any end offset.
     pub(crate) fn expect_etag_of_commit(&self, commit: &CommitWrite) -> ExpectedEtagGuard<'_> {
         self.expect_own_etag(|known| {
-            let (mut size, mut renewals) = (known.size, usize::from(!commit.ends.is_empty()));
-            for (_, end) in &commit.ends {
+            let (mut size, mut renewals) =
+                (known.size, usize::from(!commit.end_offsets.is_empty()));
+            for (_, end) in &commit.end_offsets {
                 renewals += usize::from(*end > size);
                 size = size.max(*end);
             }

@@ -14,7 +14,7 @@ use crate::open::refresh::RefreshShared;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_metaplane_protocol::attr::Attr;
-use ebb_metaplane_protocol::op::RELEASES_MAX;
+use ebb_metaplane_protocol::op::HANDLES_PER_RELEASE_MAX;
 use ebb_metaplane_protocol::{Op, OpReply, Query, QueryReply};
 use futures::future::BoxFuture;
 use std::collections::HashSet;
@@ -211,7 +211,7 @@ impl Shared {
         let many = {
             let mut pending_releases = lock(&self.pending_releases);
             pending_releases.push(remote);
-            pending_releases.len() >= RELEASES_MAX / 2
+            pending_releases.len() >= HANDLES_PER_RELEASE_MAX / 2
         };
         if many {
             self.send_releases();
@@ -230,7 +230,7 @@ impl Shared {
         }
         let shared = Arc::clone(self);
         self.runtime.spawn(async move {
-            for part in handles.chunks(RELEASES_MAX) {
+            for part in handles.chunks(HANDLES_PER_RELEASE_MAX) {
                 let op = Op::Release { handles: part.to_vec() };
                 if let Err(e) = shared.cluster.mutate(op, Some(epoch)).await {
                     tracing::debug!(error = %e, "closed handles stay at the metadata plane until the session ends");

@@ -126,7 +126,7 @@ pub(crate) fn verify_read_reply(
     if crcs.len() != frame.payload.len().div_ceil(BLOCK_BYTES as usize) {
         return Err("the reply's number of checksums differs from its number of blocks");
     }
-    let sound = match &frame.sums[..] {
+    let sound = match &frame.block_crcs[..] {
         [] => frame.payload.chunks(BLOCK_BYTES as usize).map(crc32c).eq(crcs),
         sums => sums == crcs,
     };
@@ -444,7 +444,7 @@ impl<'a> Transfer<'a> {
         match ebb_rpc::awake::timeout(REQUEST_TIMEOUT - MAP_CHECK_AFTER, wait_for_new_primary).await
         {
             Ok(()) => link.abandoned_error(),
-            Err(_) => link.connection.timed_out(REQUEST_TIMEOUT),
+            Err(_) => link.connection.timeout_error(REQUEST_TIMEOUT),
         }
     }
 
@@ -547,7 +547,7 @@ impl<'a> Transfer<'a> {
                 // Has the leader compare the file with its S3 object. If another tool has changed
                 // the object, the request for the next grant fails with `Stale`. If this cluster
                 // changed it, by a flush or a rename, the next grant has the new layout.
-                let _ = self.shared.query(Query::Compare(self.inode.id)).await;
+                let _ = self.shared.query(Query::CompareWithS3(self.inode.id)).await;
                 self.refused_grant = Some(grant);
                 self.retry_limited(why).await?;
             }

@@ -105,7 +105,7 @@ impl FileSystem {
         {
             return Ok(false);
         }
-        match ask(Query::Map { have: MapVersion(0), wake: false }).await? {
+        match ask(Query::Map { known_version: MapVersion(0), wake: false }).await? {
             QueryReply::Map(Some(map)) => Ok(inode.incarnation() == u64::from(map.incarnation.0)),
             _ => Err(ClientError::Metadata("no map in the reply".into())),
         }

@@ -171,10 +171,10 @@ fn join(
     client.set_nonblocking(false).ok()?;
     let (client, hello) = Stream::accept(client, &Port::new(key.clone(), cluster), true).ok()?;
     let Hello { role, session, lane, peer, .. } = hello;
-    let offers_clear = hello.ends.is_some();
-    let identity = Identity { session, lane, peer, offers_clear, ..Identity::new(key, role) };
+    let offers_plaintext = hello.ends.is_some();
+    let identity = Identity { session, lane, peer, offers_plaintext, ..Identity::new(key, role) };
     let node = Stream::connect(node, &identity).ok()?;
-    if !offers_clear {
+    if !offers_plaintext {
         let ways = [(client.try_clone().ok()?, node.try_clone().ok()?), (node, client)];
         for (mut from, mut to) in ways {
             std::thread::spawn(move || {

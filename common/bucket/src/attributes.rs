@@ -21,31 +21,31 @@ const GROUP_ENTRY: &str = "file-group";
 const MTIME_ENTRY: &str = "file-mtime";
 const ATIME_ENTRY: &str = "file-atime";
 /// The name of the object metadata entry that says which program wrote the object.
-pub const AGENT: &str = "user-agent";
+pub const AGENT_ENTRY: &str = "user-agent";
 const EBB_USER_AGENT: &str = "ebbtide";
 /// The name of the object metadata entry that holds the [`EbbTag`].
-pub const EBB: &str = "ebb";
+pub const EBB_TAG_ENTRY: &str = "ebb";
 /// The name of the object metadata entry that marks the objects of a hard-linked file as one file
 /// (docs/change/PROTOCOL.md, R58).
 pub const EBB_LINK: &str = "ebb-link";
 /// The name of the object metadata entry that holds all extended attributes as one text
 /// (docs/use/SEMANTICS.md).
-pub const XATTRS: &str = "ebb-xattrs";
+pub const XATTRS_ENTRY: &str = "ebb-xattrs";
 
 /// The names of the object metadata entries that Ebbtide writes, in the order in which they are
 /// dropped if they don't all fit. The [`EbbTag`] is dropped last: without the tag, a lost reply can
 /// make Ebbtide take its own object for another writer's.
-pub const OURS: [&str; 10] = [
+pub const OWN_METADATA_ENTRIES: [&str; 10] = [
     EBB_CRC,
-    AGENT,
+    AGENT_ENTRY,
     ATIME_ENTRY,
     EBB_LINK,
-    XATTRS,
+    XATTRS_ENTRY,
     MTIME_ENTRY,
     GROUP_ENTRY,
     OWNER_ENTRY,
     PERMISSIONS_ENTRY,
-    EBB,
+    EBB_TAG_ENTRY,
 ];
 
 const S_IFMT: u32 = 0o170000;
@@ -190,7 +190,7 @@ impl Attributes {
         metadata.insert(GROUP_ENTRY.into(), self.gid.to_string());
         metadata.insert(MTIME_ENTRY.into(), self.mtime.to_string());
         metadata.insert(ATIME_ENTRY.into(), self.atime.to_string());
-        metadata.insert(AGENT.into(), EBB_USER_AGENT.into());
+        metadata.insert(AGENT_ENTRY.into(), EBB_USER_AGENT.into());
     }
 
     pub fn to_metadata(&self) -> Metadata {
@@ -254,11 +254,11 @@ impl EbbTag {
     /// Reads the tag from an object's metadata. `None` if the tag is missing or damaged: the object
     /// then counts as another program's.
     pub fn from_metadata(metadata: &Metadata) -> Option<Self> {
-        Self::parse(metadata.get(EBB)?)
+        Self::parse(metadata.get(EBB_TAG_ENTRY)?)
     }
 
     pub fn write_to(&self, metadata: &mut Metadata) {
-        metadata.insert(EBB.into(), self.to_string());
+        metadata.insert(EBB_TAG_ENTRY.into(), self.to_string());
     }
 
     pub fn parse(text: &str) -> Option<Self> {

@@ -17,7 +17,7 @@ use md5::{Digest as _, Md5};
 use crate::types::{Etag, METADATA_BYTES_MAX, Metadata, metadata_bytes};
 
 /// Bytes of a *unit*, the range that one checksum covers. An object's last unit may be shorter.
-pub const UNIT_BYTES: u64 = 256 << 10;
+pub const CHECKSUM_UNIT_BYTES: u64 = 256 << 10;
 /// The name of the object metadata entry that holds the object's checksums.
 pub const EBB_CRC: &str = "ebb-crc";
 /// Version of the text format of an object's checksums.
@@ -50,7 +50,7 @@ impl Checksums {
         let bytes = base64::decode(crcs).ok()?;
         let (crcs, rest) = bytes.as_chunks::<4>();
         let crcs: Vec<u32> = crcs.iter().map(|crc| u32::from_be_bytes(*crc)).collect();
-        let fits = rest.is_empty() && crcs.len() as u64 == size.div_ceil(UNIT_BYTES);
+        let fits = rest.is_empty() && crcs.len() as u64 == size.div_ceil(CHECKSUM_UNIT_BYTES);
         let md5 = base64::decode(md5).ok()?.try_into().ok()?;
         fits.then_some(Self { md5, crcs })
     }
@@ -101,11 +101,12 @@ pub(crate) struct Units {
 impl Units {
     fn take(&mut self, mut piece: &[u8]) {
         while !piece.is_empty() {
-            let left = usize::try_from(UNIT_BYTES - self.current_unit_bytes).unwrap_or(usize::MAX);
+            let left = usize::try_from(CHECKSUM_UNIT_BYTES - self.current_unit_bytes)
+                .unwrap_or(usize::MAX);
             let (now, later) = piece.split_at(piece.len().min(left));
             self.crc = crc32c::crc32c_append(self.crc, now);
             self.current_unit_bytes += now.len() as u64;
-            if self.current_unit_bytes == UNIT_BYTES {
+            if self.current_unit_bytes == CHECKSUM_UNIT_BYTES {
                 self.finished_crcs.push(std::mem::take(&mut self.crc));
                 self.current_unit_bytes = 0;
             }
@@ -158,7 +159,8 @@ impl ChecksumVerifier {
     /// object's metadata.
     pub(crate) fn new(known: Checksums, etag: &Etag, range: &Range<u64>, size: u64) -> Self {
         let is_certain = known.etag() == *etag;
-        let from_first = known.crcs.into_iter().skip(range.start.div_ceil(UNIT_BYTES) as usize);
+        let from_first =
+            known.crcs.into_iter().skip(range.start.div_ceil(CHECKSUM_UNIT_BYTES) as usize);
         Self::units(from_first.map(Some), is_certain, range, size)
     }
 
@@ -171,11 +173,14 @@ impl ChecksumVerifier {
         range: &Range<u64>,
         size: u64,
     ) -> Self {
-        let first = range.start.div_ceil(UNIT_BYTES);
-        let end =
-            if range.end == size { size.div_ceil(UNIT_BYTES) } else { range.end / UNIT_BYTES };
+        let first = range.start.div_ceil(CHECKSUM_UNIT_BYTES);
+        let end = if range.end == size {
+            size.div_ceil(CHECKSUM_UNIT_BYTES)
+        } else {
+            range.end / CHECKSUM_UNIT_BYTES
+        };
         let known = known.take(end.saturating_sub(first) as usize).collect();
-        let skip = first * UNIT_BYTES - range.start;
+        let skip = first * CHECKSUM_UNIT_BYTES - range.start;
         Self::Units { skip, found: Units::default(), known, is_certain }
     }
 
@@ -238,7 +243,7 @@ mod tests {
 
     #[test]
     fn checksums_survive_their_text_and_fit_one_size() {
-        let unit = UNIT_BYTES as usize;
+        let unit = CHECKSUM_UNIT_BYTES as usize;
         for size in [1, 5, unit - 1, unit, unit + 1, 3 * unit, 64 * unit] {
             let body: Vec<u8> = (0..size).map(|i| (i % 251) as u8).collect();
             let (one, two) = body.split_at(size / 3);
@@ -254,7 +259,7 @@ mod tests {
 
     #[test]
     fn they_never_make_metadata_too_long() {
-        let found = Checksums::of(&[Bytes::from(vec![7; 64 * UNIT_BYTES as usize])]);
+        let found = Checksums::of(&[Bytes::from(vec![7; 64 * CHECKSUM_UNIT_BYTES as usize])]);
         let mut metadata: Metadata = [("note".to_owned(), "x".repeat(1_600))].into();
         found.write_to(&mut metadata);
         assert!(metadata.contains_key(EBB_CRC));

@@ -114,7 +114,7 @@ impl S3Error {
     }
 
     /// Whether the same request will keep failing until an operator fixes the cause.
-    pub fn is_lasting(&self) -> bool {
+    pub fn is_permanent(&self) -> bool {
         self.kind.advice() == Advice::Never
     }
 }

@@ -29,7 +29,7 @@ pub mod types;
 
 pub use attributes::{Attributes, EbbTag, FileKind, Timestamp};
 pub use checksums::Checksums;
-pub use client::{Bucket, GetBody, SHORT_LIVED_TTL, SUMMED_PART_BYTES, UploadBody};
+pub use client::{Bucket, CHECKSUMMED_PART_BYTES, GetBody, SHORT_LIVED_TTL, UploadBody};
 pub use config::{BucketConfig, EtagForm, StaticCredentials, Timeouts};
 pub use content_type::content_type;
 pub use error::{Advice, ErrorKind, S3Error};

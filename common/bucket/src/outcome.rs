@@ -22,15 +22,15 @@ impl S3Error {
         match self.kind {
             Ambiguous => StoreOutcome::Ambiguous,
             PreconditionFailed | Conflict | NotFound => StoreOutcome::ConditionFailed,
-            _ if self.is_lasting() => StoreOutcome::Refused(self.to_string()),
+            _ if self.is_permanent() => StoreOutcome::Refused(self.to_string()),
             _ => StoreOutcome::Failed(self.to_string()),
         }
     }
 
     /// Returns the outcome of a mutation that was never sent, because an earlier request failed
     /// with this error.
-    pub fn prevents(&self) -> StoreOutcome {
-        match self.is_lasting() {
+    pub fn outcome_of_unsent(&self) -> StoreOutcome {
+        match self.is_permanent() {
             true => StoreOutcome::Refused(self.to_string()),
             false => StoreOutcome::Failed(self.to_string()),
         }

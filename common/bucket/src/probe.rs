@@ -409,7 +409,7 @@ impl Probe<'_> {
         };
         let is_refused = match copy(expired).await {
             Ok(_) => false,
-            Err(e) if e.kind == ErrorKind::Timeout || e.is_lasting() => true,
+            Err(e) if e.kind == ErrorKind::Timeout || e.is_permanent() => true,
             Err(e) => return Err(e),
         };
         // Tries up to three times, because a new leader relies on getting the same result as the

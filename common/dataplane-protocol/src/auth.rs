@@ -118,7 +118,7 @@ pub struct PeerHello {
     /// The called core.
     pub to: CoreRef,
     /// The identity of the called node's store, according to the caller's cluster map.
-    pub to_store: u128,
+    pub callee_store_id: u128,
 }
 
 /// A caller's proof that it may use the cluster: a MAC of the connection's *channel binding*, a
@@ -151,7 +151,7 @@ pub struct LiveSessions {
     pub version: u64,
     /// The number of the newest session at this version. The list says nothing about later
     /// sessions.
-    pub newest: u64,
+    pub newest_session_number: u64,
     /// The live sessions, sorted.
     pub live: Vec<SessionId>,
 }
@@ -160,14 +160,14 @@ impl LiveSessions {
     /// Whether `session` was opened with a token and is known to have ended.
     pub fn has_ended(&self, session: SessionId) -> bool {
         session.is_of_token()
-            && session.number() <= self.newest
+            && session.number() <= self.newest_session_number
             && self.live.binary_search(&session).is_err()
     }
 }
 
 /// The addresses of a TCP connection, as one of its two sides sees them.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Ends {
+pub struct ConnectionAddresses {
     caller: SocketAddr,
     server: SocketAddr,
     /// Identifies the kernel and the network namespace of the side that saw these addresses, if
@@ -175,7 +175,7 @@ pub struct Ends {
     network_namespace: Option<String>,
 }
 
-impl Ends {
+impl ConnectionAddresses {
     /// Converts IPv4-mapped addresses, which an IPv6 socket reports, to plain IPv4 addresses.
     pub fn new(caller: SocketAddr, server: SocketAddr, network_namespace: Option<String>) -> Self {
         let plain = |at: SocketAddr| SocketAddr::new(at.ip().to_canonical(), at.port());
@@ -206,13 +206,13 @@ pub struct Hello {
     pub peer: Option<PeerHello>,
     /// If set, the caller proposes to continue without TLS. The value is the connection's two
     /// addresses as the caller sees them.
-    pub ends: Option<Ends>,
+    pub ends: Option<ConnectionAddresses>,
 }
 
 impl Hello {
     /// Whether the caller's proof is valid for this cluster key and this connection. Only the role
     /// `Client` may use a token or a session's secret.
-    pub fn is_proved(&self, key: &ClusterKey, binding: &[u8; 32]) -> bool {
+    pub fn is_authenticated(&self, key: &ClusterKey, binding: &[u8; 32]) -> bool {
         let is_by = |secret: &ClusterKey, mac| secret.verify(&[b"ebb-hello", binding], mac);
         match &self.proof {
             Proof::Key(mac) => is_by(key, mac),
@@ -226,7 +226,7 @@ impl Hello {
     /// Whether a data node agrees to continue without TLS (R112). `here` is the connection as the
     /// node sees it, and `encrypt` is the node's setting. The node never agrees behind a relay,
     /// which it detects because the two sides see different addresses.
-    pub fn may_go_clear(&self, here: &Ends, encrypt: bool) -> bool {
+    pub fn may_skip_tls(&self, here: &ConnectionAddresses, encrypt: bool) -> bool {
         let Some(there) = &self.ends else { return false };
         let is_for_data = matches!(self.role, Role::Client | Role::Node);
         let is_direct = (here.caller, here.server) == (there.caller, there.server);
@@ -245,7 +245,7 @@ pub struct Welcome {
     /// The cluster the server belongs to.
     pub cluster: ClusterId,
     /// Whether all later frames on the connection are sent without TLS.
-    pub clear: bool,
+    pub skips_tls: bool,
 }
 
 #[cfg(test)]
@@ -265,13 +265,19 @@ mod tests {
             let (cluster, role, node) = (ClusterId(0), Role::Client, NodeId(0));
             let (peer, ends) = (None, None);
             let hello = Hello { proof, cluster, role, session, node, lane: 0, peer, ends };
-            assert!(hello.is_proved(&key, &[1; 32]));
-            assert!(!hello.is_proved(&ClusterKey::new([8; 32]), &[1; 32]));
-            assert!(!hello.is_proved(&key, &[2; 32]));
+            assert!(hello.is_authenticated(&key, &[1; 32]));
+            assert!(!hello.is_authenticated(&ClusterKey::new([8; 32]), &[1; 32]));
+            assert!(!hello.is_authenticated(&key, &[2; 32]));
             let server = Hello { role: Role::Meta, ..hello.clone() };
-            assert_eq!(server.is_proved(&key, &[1; 32]), matches!(hello.proof, Proof::Key(_)));
+            assert_eq!(
+                server.is_authenticated(&key, &[1; 32]),
+                matches!(hello.proof, Proof::Key(_))
+            );
             let next = Hello { session: SessionId(5), ..hello.clone() };
-            assert_eq!(next.is_proved(&key, &[1; 32]), !matches!(hello.proof, Proof::Pass(..)));
+            assert_eq!(
+                next.is_authenticated(&key, &[1; 32]),
+                !matches!(hello.proof, Proof::Pass(..))
+            );
         }
     }
 
@@ -280,18 +286,18 @@ mod tests {
         let ends = |caller: &str, server: &str, network_namespace: &str| {
             let network_namespace =
                 (!network_namespace.is_empty()).then(|| network_namespace.to_owned());
-            Ends::new(
+            ConnectionAddresses::new(
                 caller.parse().expect("valid"),
                 server.parse().expect("valid"),
                 network_namespace,
             )
         };
         // The answers of a node that encrypts, and of one with `encrypt = false`.
-        let answers = |role, there: Option<&Ends>, here: &Ends| {
+        let answers = |role, there: Option<&ConnectionAddresses>, here: &ConnectionAddresses| {
             let (session, node, ends) = (SessionId(1), NodeId(0), there.cloned());
             let (proof, cluster) = (Proof::Key([0; 32]), ClusterId(0));
             let hello = Hello { proof, cluster, role, session, node, lane: 0, peer: None, ends };
-            [true, false].map(|encrypt| hello.may_go_clear(here, encrypt))
+            [true, false].map(|encrypt| hello.may_skip_tls(here, encrypt))
         };
         let local = ends("127.0.0.1:9", "127.0.0.1:1", "a");
         let mapped = ends("[::ffff:127.0.0.1]:9", "[::ffff:127.0.0.1]:1", "a");

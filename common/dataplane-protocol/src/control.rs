@@ -7,18 +7,18 @@ use crate::ids::*;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Maximum number of inodes in one control request or reply.
-pub const BATCH_MAX: usize = 1000;
+pub const INODES_PER_REQUEST_MAX: usize = 1000;
 /// Maximum number of files that a core reports in a usage scan. A core with more files reports a
 /// sample of this size.
-pub const USAGE_SCAN_FILES: usize = 4_096;
+pub const USAGE_SCAN_FILES_MAX: usize = 4_096;
 /// Writes to files of jobs wait while a core's space for dirty data is fuller than this, in
 /// thousandths ([`CoreStats::pressure_permille`]). The remaining space is reserved for other files,
 /// even while S3 is unavailable (R90).
-pub const JOBS_PERMILLE_MAX: u16 = 900;
+pub const JOB_WRITES_PRESSURE_PERMILLE_MAX: u16 = 900;
 
 /// Maximum number of write deduplication entries in one message, when a placement group moves to
 /// another core.
-pub const WINDOW_PAGE: usize = 1024;
+pub const DEDUP_ENTRIES_PER_PAGE_MAX: usize = 1024;
 
 /// A request of the metadata leader to one core of a data node.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
@@ -63,13 +63,13 @@ pub enum Control {
     Yield(PgId, PgEpoch),
     /// Asks for a page of a frozen placement group's write deduplication entries, starting after
     /// the given session and sequence number (PROTOCOL R27). Reply [`ControlReply::Windows`]; the
-    /// last page has fewer than [`WINDOW_PAGE`] entries.
+    /// last page has fewer than [`DEDUP_ENTRIES_PER_PAGE_MAX`] entries.
     Windows(PgId, PgEpoch, Option<(SessionId, Sequence)>),
-    /// Gives the core up to [`WINDOW_PAGE`] write deduplication entries of a placement group that
-    /// moves to the core in this epoch. The core journals the entries before the epoch is
-    /// committed, and a late `ReleasePg` of an older epoch doesn't remove them. Reply `Done` or
-    /// `Refused`.
-    TakeWindows(PgId, PgEpoch, Vec<WindowEntry>),
+    /// Gives the core up to [`DEDUP_ENTRIES_PER_PAGE_MAX`] write deduplication entries of a
+    /// placement group that moves to the core in this epoch. The core journals the entries before
+    /// the epoch is committed, and a late `ReleasePg` of an older epoch doesn't remove them. Reply
+    /// `Done` or `Refused`.
+    TakeWindows(PgId, PgEpoch, Vec<DedupEntry>),
     /// Asks what the core holds of a placement group. Reply [`ControlReply::Pg`].
     PgStatus(PgId),
     /// Tells the core that other cores hold a placement group as of this epoch. Refused if this
@@ -121,7 +121,7 @@ pub struct SealedItem {
     pub extents: Vec<ByteRange>,
     /// The highest end offset that was written on this core up to the sealed generation, and not
     /// truncated since. 0 if nothing was written.
-    pub high_water: u64,
+    pub written_end_offset: u64,
 }
 
 /// The precondition of an S3 request that writes or deletes an object.
@@ -227,11 +227,11 @@ pub struct FlushDone {
 /// An entry of a session's deduplication window: a write that was applied, and that the client may
 /// send again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct WindowEntry {
+pub struct DedupEntry {
     /// The session that wrote.
     pub session: SessionId,
     /// The client has the replies to all its writes with a lower sequence number than this.
-    pub below: Sequence,
+    pub answered_below_sequence: Sequence,
     /// Sequence number of the write.
     pub sequence: Sequence,
     /// The generation under which the write was applied.
@@ -245,12 +245,12 @@ pub struct WindowEntry {
 
 /// What a core holds of a placement group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct PgHolding {
+pub struct PgDirtyState {
     /// Bytes of dirty data.
     pub dirty_bytes: u64,
     /// Number of inodes with blocks that are pinned for a flush.
     pub pins: u64,
-    /// Inodes with dirty data, at most [`BATCH_MAX`] of them.
+    /// Inodes with dirty data, at most [`INODES_PER_REQUEST_MAX`] of them.
     pub dirty_inodes: Vec<InodeId>,
     /// Whether the placement group is frozen, and so refuses writes.
     pub frozen: bool,
@@ -373,9 +373,9 @@ pub enum ControlReply {
     /// Reply to `UploadPart`.
     Part(StoreOutcome),
     /// Reply to `Windows`.
-    Windows(Vec<WindowEntry>),
+    Windows(Vec<DedupEntry>),
     /// Reply to `PgStatus`.
-    Pg(PgHolding),
+    Pg(PgDirtyState),
     /// A page of a usage scan.
     UsageScan(UsageScan),
     /// Reply to `Stats`.
@@ -391,7 +391,7 @@ pub struct UsageScanCursor {
     pub from: InodeId,
     /// Selects which small files are in the sample. The caller chooses a random value for the first
     /// page.
-    pub phase: u64,
+    pub sample_phase: u64,
 }
 
 /// The space that a file takes on a core. In a sample, one entry also represents other small files.

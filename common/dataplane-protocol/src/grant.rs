@@ -11,7 +11,7 @@ pub const PENDING_TRUNCATES_MAX: usize = 8;
 
 /// Where the clean bytes of a file are in S3.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Backing {
+pub struct BackingObject {
     /// The object's S3 key, relative to the cluster's prefix.
     pub key: String,
     /// Etag that the object must have (If-Match), with quotes as S3 sends it.
@@ -23,7 +23,7 @@ pub struct Backing {
     pub limit: u64,
 }
 
-impl Backing {
+impl BackingObject {
     /// Bytes of the object that are part of the file.
     pub fn valid_bytes(&self) -> u64 {
         self.length.min(self.limit)
@@ -80,7 +80,7 @@ pub struct FileLayout {
     /// The newest generation whose writes are in the S3 object.
     pub clean_generation: Generation,
     /// The S3 object with the file's clean bytes, if the file has an object.
-    pub backing: Option<Backing>,
+    pub backing: Option<BackingObject>,
     /// Truncates that not every primary has journaled yet, oldest first.
     pub truncates: Vec<PendingTruncate>,
     /// Length of the inline data, which takes the place of an object. 0 if the file has none.
@@ -93,7 +93,7 @@ pub struct FileLayout {
 impl FileLayout {
     /// Bytes of the file that are in its object or its inline data.
     pub fn valid_bytes(&self) -> u64 {
-        self.backing.as_ref().map_or(self.inline_bytes.into(), Backing::valid_bytes)
+        self.backing.as_ref().map_or(self.inline_bytes.into(), BackingObject::valid_bytes)
     }
 
     /// Whether the file has inline data, but this copy of the layout doesn't contain the bytes.
@@ -210,7 +210,7 @@ impl SignedGrant {
     }
     /// Decodes the grant without checking the MAC. Clients use this, because they trust the
     /// metadata server that sent the grant.
-    pub fn peek(&self) -> Result<Grant, Malformed> {
+    pub fn decode_unverified(&self) -> Result<Grant, Malformed> {
         codec::decode(&self.bytes)
     }
 }

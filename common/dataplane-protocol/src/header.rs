@@ -57,7 +57,7 @@ pub enum Opcode {
     Ping = 0x03,
     // --- data ports, clients -----------------------------------------------
     /// Presents a signed grant: body is a [`crate::grant::SignedGrant`] encoded by `codec`.
-    Present = 0x10,
+    PresentGrant = 0x10,
     /// Reads a range: body [`crate::data::DataContext`]; reply: the blocks' checksums in the body,
     /// the blocks in the payload.
     Read = 0x11,
@@ -69,8 +69,8 @@ pub enum Opcode {
     Control = 0x20,
     // --- data ports, other nodes' cores: 0x30 to 0x3f ----------------------
     /// Replicates a mutation from a placement group's primary to another member. The body is a
-    /// [`crate::replica::Shipped`], and the payload has the blocks. The reply means that the
-    /// mutation is durable at the member.
+    /// [`crate::replica::ReplicationMessage`], and the payload has the blocks. The reply means that
+    /// the mutation is durable at the member.
     Replicate = 0x30,
     /// Reads clean blocks from a core that still has them after their placement group moved away.
     /// The body is a [`crate::data::PeerRead`]. The reply is `NotHere`, or the blocks with one
@@ -89,7 +89,7 @@ impl Opcode {
         Some(match v {
             0x01 => Self::Hello,
             0x03 => Self::Ping,
-            0x10 => Self::Present,
+            0x10 => Self::PresentGrant,
             0x11 => Self::Read,
             0x12 => Self::Write,
             0x20 => Self::Control,
@@ -201,14 +201,14 @@ impl Header {
 
     /// Stores in a metadata server's reply the Raft log index of the last membership change that
     /// the server knows. The index takes the place of the inode field.
-    pub const fn with_membership(mut self, index: u64) -> Self {
+    pub const fn with_membership_index(mut self, index: u64) -> Self {
         self.inode = InodeId(index);
         self
     }
 
     /// Returns the Raft log index of the last membership change that the replying metadata server
     /// knows; 0: not set.
-    pub const fn membership(&self) -> u64 {
+    pub const fn membership_index(&self) -> u64 {
         self.inode.0
     }
 
@@ -236,7 +236,7 @@ impl Header {
     }
 
     /// Bytes that follow the header.
-    pub const fn tail_bytes(&self) -> u64 {
+    pub const fn body_and_payload_bytes(&self) -> u64 {
         self.body_bytes as u64 + self.payload_bytes as u64
     }
 

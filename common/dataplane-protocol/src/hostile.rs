@@ -6,17 +6,17 @@
 //! mutations of the inputs in the normal test suite. `tests/fuzz/` runs the same functions under
 //! libFuzzer. Servers don't use this module.
 
-use crate::auth::{ClusterKey, Ends, Hello, Proof, Role, Welcome};
+use crate::auth::{ClusterKey, ConnectionAddresses, Hello, Proof, Role, Welcome};
 use crate::codec;
-use crate::control::{Control, ControlReply, CoreStats, FlushDone, SealItem, WindowEntry};
+use crate::control::{Control, ControlReply, CoreStats, DedupEntry, FlushDone, SealItem};
 use crate::data::{DataContext, WriteReply, decode_checksums, encode_checksums};
 use crate::grant::{
-    Backing, ByteRange, FileLayout, Grant, GrantMode, PendingTruncate, SignedGrant,
+    BackingObject, ByteRange, FileLayout, Grant, GrantMode, PendingTruncate, SignedGrant,
 };
 use crate::header::{HEADER_BYTES, Header, Opcode};
 use crate::ids::*;
 use crate::map::{ClusterMap, CoreRef, NodeInfo, NodeState, PgEntry};
-use crate::replica::{Ship, Shipped};
+use crate::replica::{ReplicationMessage, ReplicationOp};
 use crate::token::{Caveat, Claims, Token};
 use crate::{Status, crc32c};
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
@@ -170,7 +170,7 @@ pub fn header(bytes: &[u8]) {
     for _ in 0..2 {
         if let Ok(h) = Header::decode(&b, 1 << 18) {
             assert_eq!(h.encode(), b, "a header has one encoding");
-            assert!(h.tail_bytes() <= (1 << 18) + (4 << 20), "lengths are limited");
+            assert!(h.body_and_payload_bytes() <= (1 << 18) + (4 << 20), "lengths are limited");
             let _ = (h.reply(Status::Io), h.is_reply());
         }
         let crc = crc32c(&b[..60]);
@@ -196,7 +196,7 @@ pub fn control(bytes: &[u8]) {
     archive::<Control>(bytes);
     archive::<ControlReply>(bytes);
     archive::<ClusterMap>(bytes);
-    archive::<Shipped>(bytes);
+    archive::<ReplicationMessage>(bytes);
     if let Ok(map) = codec::decode::<ClusterMap>(bytes) {
         let found = map.pg_of(InodeId(7), ChunkIndex(9));
         assert!(found.is_none_or(|(pg, _)| usize::from(pg.0) < map.pgs.len()));
@@ -216,9 +216,9 @@ pub fn grant(bytes: &[u8]) {
             assert!(signed.open(&key).is_err(), "a forged grant opened");
         }
         if let Ok(grant) = mine.open(&key) {
-            let _ = grant.layout.backing.as_ref().map(Backing::valid_bytes);
+            let _ = grant.layout.backing.as_ref().map(BackingObject::valid_bytes);
         }
-        let _ = signed.peek();
+        let _ = signed.decode_unverified();
     }
 }
 
@@ -229,7 +229,7 @@ pub fn auth(bytes: &[u8]) {
     archive::<Welcome>(bytes);
     if let Ok(hello) = codec::decode::<Hello>(bytes) {
         let key = ClusterKey::new([7; 32]);
-        assert!(!hello.is_proved(&key, &[1; 32]), "an unsigned proof was accepted");
+        assert!(!hello.is_authenticated(&key, &[1; 32]), "an unsigned proof was accepted");
     }
     if let Ok(text) = std::str::from_utf8(bytes)
         && let Ok(key) = ClusterKey::from_hex(text)
@@ -239,7 +239,8 @@ pub fn auth(bytes: &[u8]) {
 }
 
 fn some_grant() -> Grant {
-    let backing = Backing { key: "a/b".into(), etag: "\"e\"".into(), length: 9000, limit: 8000 };
+    let backing =
+        BackingObject { key: "a/b".into(), etag: "\"e\"".into(), length: 9000, limit: 8000 };
     let truncate = PendingTruncate { generation: Generation(2), at: 4096 };
     let layout =
         FileLayout { backing: Some(backing), truncates: vec![truncate], ..FileLayout::default() };
@@ -278,9 +279,9 @@ fn datas() -> Vec<Vec<u8>> {
 
 fn controls() -> Vec<Vec<u8>> {
     let (inode, generation) = (InodeId(1), Generation(2));
-    let entry = WindowEntry {
+    let entry = DedupEntry {
         session: SessionId(1),
-        below: Sequence(2),
+        answered_below_sequence: Sequence(2),
         sequence: Sequence(3),
         generation,
         inode,
@@ -329,9 +330,9 @@ fn controls() -> Vec<Vec<u8>> {
         }],
     };
     let mut all: Vec<_> = calls.iter().map(codec::encode).collect();
-    let ship = Ship::Stage { inode, chunk: ChunkIndex(1), crcs: vec![1, 2, 3] };
+    let ship = ReplicationOp::Stage { inode, chunk: ChunkIndex(1), crcs: vec![1, 2, 3] };
     let (pg, epoch, map_version) = (PgId(1), PgEpoch(2), MapVersion(3));
-    let shipped = Shipped { pg, epoch, map_version, stream: 4, position: 5, ship };
+    let shipped = ReplicationMessage { pg, epoch, map_version, stream: 4, position: 5, ship };
     all.extend([codec::encode(&stats), codec::encode(&map), codec::encode(&shipped)]);
     all
 }
@@ -360,8 +361,11 @@ fn handshakes() -> Vec<Vec<u8>> {
             proof: Proof::Token("ada 5\nread-only".into(), [4; 32]),
             ..hello.clone()
         }),
-        codec::encode(&Hello { ends: Some(Ends::new(at, at, Some("net".into()))), ..hello }),
-        codec::encode(&Welcome { cluster: ClusterId(5), clear: true }),
+        codec::encode(&Hello {
+            ends: Some(ConnectionAddresses::new(at, at, Some("net".into()))),
+            ..hello
+        }),
+        codec::encode(&Welcome { cluster: ClusterId(5), skips_tls: true }),
         ClusterKey::new([5; 32]).to_hex().into_bytes(),
     ]
 }
@@ -369,7 +373,7 @@ fn handshakes() -> Vec<Vec<u8>> {
 fn some_token() -> Token {
     let caveats = [Caveat::Volumes(vec!["a/b".into(), "c".into()]), Caveat::Until(9)];
     let token = Token::new(&ClusterKey::new([7; 32]), [3; 32], "ada", 5);
-    caveats.into_iter().try_fold(token, Token::narrow).expect("valid caveats")
+    caveats.into_iter().try_fold(token, Token::with_caveat).expect("valid caveats")
 }
 
 /// Checks tokens, claims and access keys. Each value has exactly one text form, and other claims

@@ -208,7 +208,7 @@ impl InodeId {
 
     /// Returns the exclusive upper limit of the inode counter in this incarnation. Below the limit,
     /// [`Self::number`] fits into 64 bits.
-    pub const fn counter_end(incarnation: Incarnation) -> u64 {
+    pub const fn counter_limit(incarnation: Incarnation) -> u64 {
         let free_bits =
             u64::BITS - Self::ST_INO_FIXED_BITS - significant_bits(incarnation.0 as u64);
         1 << if free_bits < Self::COUNTER_BITS { free_bits } else { Self::COUNTER_BITS }
@@ -231,10 +231,10 @@ impl InodeId {
         upper << Self::ORIGIN_BITS | self.origin() as u64
     }
 
-    /// The other inode numbers that [`Self::of_number`] maps to this id. They store the incarnation
-    /// in more bits than it needs, or have bits above the counter. The root directory has no other
-    /// numbers.
-    pub fn other_numbers(self) -> impl Iterator<Item = u64> {
+    /// The other inode numbers that [`Self::from_st_ino`] maps to this id. They store the
+    /// incarnation in more bits than it needs, or have bits above the counter. The root directory
+    /// has no other numbers.
+    pub fn other_st_inos(self) -> impl Iterator<Item = u64> {
         let counter = self.0 & ((1 << Self::COUNTER_BITS) - 1);
         let lengths = significant_bits(self.incarnation())..=Self::INCARNATION_BITS;
         let numbers = lengths.flat_map(move |bits| {
@@ -246,13 +246,13 @@ impl InodeId {
             })
         });
         numbers.filter(move |n| {
-            self != Self::ROOT && *n != self.number() && Self::of_number(*n) == self
+            self != Self::ROOT && *n != self.number() && Self::from_st_ino(*n) == self
         })
     }
 
     /// Converts an `st_ino` number back into the inode id: the reverse of [`Self::number`]. An
     /// invalid number gives an arbitrary id.
-    pub const fn of_number(number: u64) -> Self {
+    pub const fn from_st_ino(number: u64) -> Self {
         if number == Self::ROOT.0 {
             return Self::ROOT;
         }
@@ -302,7 +302,7 @@ impl StripeIndex {
         self.0 as u64 * STRIPE_BYTES
     }
     /// Number of stripes that cover `bytes` bytes.
-    pub const fn count_for(bytes: u64) -> u32 {
+    pub const fn count_for_bytes(bytes: u64) -> u32 {
         bytes.div_ceil(STRIPE_BYTES) as u32
     }
 }
@@ -472,13 +472,13 @@ mod tests {
     fn inode_numbers_are_exact_in_a_double_and_each_ids_own() {
         const EXACT: u64 = 1 << 53;
         let round_trip = |id: InodeId| {
-            assert_eq!(InodeId::of_number(id.number()), id, "{id:#x?}");
+            assert_eq!(InodeId::from_st_ino(id.number()), id, "{id:#x?}");
             id.number()
         };
         assert_eq!(round_trip(InodeId::ROOT), 1, "the kernel's number of a root");
         for shard in [0, 1, 0x7f, 0xff, 0xfff] {
             for incarnation in (0..=u16::MAX).step_by(7).chain([1, u16::MAX]).map(Incarnation) {
-                let end = InodeId::counter_end(incarnation);
+                let end = InodeId::counter_limit(incarnation);
                 assert!(end >= 1 << 32);
                 for counter in [2, 3, 1 << 20, end / 3, end - 1] {
                     let number = round_trip(InodeId::new(shard, incarnation, counter));
@@ -493,7 +493,7 @@ mod tests {
         }
         // Numbers that the kernel, or a program with a file handle, may ask for.
         for number in [0, 2, 0xffff, EXACT, u64::MAX] {
-            let _ = InodeId::of_number(number);
+            let _ = InodeId::from_st_ino(number);
         }
     }
 

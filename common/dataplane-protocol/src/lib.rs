@@ -38,7 +38,7 @@ pub mod token;
 
 pub use checksum::{crc32c, crc32c_append};
 pub use grant::{
-    Backing, ByteRange, FileLayout, Grant, GrantMode, GrantTag, InlineData, PendingTruncate,
+    BackingObject, ByteRange, FileLayout, Grant, GrantMode, GrantTag, InlineData, PendingTruncate,
     SignedGrant,
 };
 pub use header::{Header, Opcode};

@@ -37,7 +37,7 @@ pub enum NodeState {
 
 impl NodeState {
     /// Whether the node's placement groups are being moved away.
-    pub const fn drains(self) -> bool {
+    pub const fn is_draining(self) -> bool {
         matches!(self, Self::Draining | Self::Leaving)
     }
 }
@@ -86,7 +86,7 @@ impl Medium {
     const MEMORY_STORE_ID_PREFIX: u128 = u64::from_be_bytes(*b"inmemory") as u128;
 
     /// Builds the identity of a new store on this medium from 128 random bits.
-    pub const fn new_store(self, random: u128) -> u128 {
+    pub const fn new_store_id(self, random: u128) -> u128 {
         match self {
             Self::Device => random,
             Self::Memory => Self::MEMORY_STORE_ID_PREFIX << 64 | random as u64 as u128,
@@ -248,11 +248,11 @@ impl ClusterMap {
         }
     }
     /// Whether a memory node may hold the placement group. Other nodes may hold any group.
-    pub fn is_for_memory(&self, pg: PgId) -> bool {
+    pub fn is_memory_group(&self, pg: PgId) -> bool {
         pg.0.checked_div(self.per_pool) == Some(PgCount::MEMORY_POOL) && self.replicas(pg, 0) == 1
     }
     /// Whether the node keeps its data in memory instead of on a device.
-    pub fn is_in_memory(&self, node: NodeId) -> bool {
+    pub fn is_memory_node(&self, node: NodeId) -> bool {
         self.node(node).is_some_and(|n| n.medium() == Medium::Memory)
     }
     /// Returns the number of in-sync members that a placement group should have: the setting of the
@@ -287,7 +287,7 @@ impl ClusterMap {
             .map(|(i, pg)| (PgId(i as u16), pg))
     }
     /// The placement groups whose in-sync members are all on this node.
-    pub fn only_on(&self, node: NodeId) -> impl Iterator<Item = (PgId, &PgEntry)> {
+    pub fn groups_only_on(&self, node: NodeId) -> impl Iterator<Item = (PgId, &PgEntry)> {
         let alone =
             move |pg: &PgEntry| !pg.members.is_empty() && pg.members.iter().all(|m| m.node == node);
         self.groups_of(node).filter(move |(_, pg)| alone(pg))

@@ -4,22 +4,23 @@
 //! Each request is one mutation of the group, in the order in which the primary journaled them. The
 //! reply means that the mutation is durable at the member. All requests of a group use one
 //! connection. When it closes, the stream ends, and the next stream starts with a copy of the group
-//! ([`Ship::Begin`] to [`Ship::End`]). Blocks are sent as the payload, their checksums in the body.
+//! ([`ReplicationOp::Begin`] to [`ReplicationOp::End`]). Blocks are sent as the payload, their
+//! checksums in the body.
 
-use crate::control::{FlushDone, WindowEntry};
+use crate::control::{DedupEntry, FlushDone};
 use crate::grant::PendingTruncate;
 use crate::ids::*;
 use crate::map::CoreRef;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Maximum number of blocks in one [`Ship::Stage`] message.
+/// Maximum number of blocks in one [`ReplicationOp::Stage`] message.
 pub const STAGE_BLOCKS_MAX: usize = 256;
-/// Maximum number of chunks that one [`Ship::Inode`] message lists.
-pub const CHUNKS_NAMED_MAX: usize = 16_384;
+/// Maximum number of chunks that one [`ReplicationOp::Inode`] message lists.
+pub const CHUNKS_PER_INODE_MESSAGE_MAX: usize = 16_384;
 
 /// One message of the replication stream from a placement group's primary to another member.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
-pub struct Shipped {
+pub struct ReplicationMessage {
     /// The placement group.
     pub pg: PgId,
     /// Epoch of the placement group at the primary.
@@ -27,33 +28,33 @@ pub struct Shipped {
     /// The version of the cluster map in which the sender is primary.
     pub map_version: MapVersion,
     /// The number of the replication stream, chosen by the primary. Each stream begins with
-    /// [`Ship::Begin`].
+    /// [`ReplicationOp::Begin`].
     pub stream: u64,
     /// The message's position in the replication stream, from 0.
     pub position: u64,
     /// The mutation.
-    pub ship: Ship,
+    pub ship: ReplicationOp,
 }
 
 /// The content of a replication message: a mutation, or a step in copying a whole placement group
 /// to a member.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
-pub enum Ship {
+pub enum ReplicationOp {
     /// Starts a copy of the placement group. From here on the member records which inodes and
     /// chunks the copy includes.
     Begin,
     /// A page of write deduplication entries. During the copy of a placement group, the member
     /// keeps each entry in memory until it gets the last extent list of the entry's chunk, a
-    /// [`Ship::Inode`] that omits the chunk, or [`Ship::End`]. Outside of a copy, the message
-    /// replicates `Control::TakeWindows`.
-    Windows(Vec<WindowEntry>),
+    /// [`ReplicationOp::Inode`] that omits the chunk, or [`ReplicationOp::End`]. Outside of a copy,
+    /// the message replicates `Control::TakeWindows`.
+    Windows(Vec<DedupEntry>),
     /// Starts the copy of an inode, and lists the inode's chunks in this placement group that have
     /// dirty or pinned data. In the inode's other chunks, the member drops dirty and pinned data,
     /// and replaces its write deduplication entries by those that it was sent. The flag says that
     /// another `Inode` message with more chunks of this inode follows.
     Inode(InodeId, Vec<ChunkIndex>, bool),
     /// Transfers data blocks of a chunk. The member stages the blocks until the next
-    /// [`Ship::Chunk`] of this chunk says where they belong.
+    /// [`ReplicationOp::Chunk`] of this chunk says where they belong.
     Stage {
         /// The inode.
         inode: InodeId,
@@ -63,14 +64,14 @@ pub enum Ship {
         crcs: Vec<u32>,
     },
     /// One extent list of a chunk at the primary. It replaces the member's list.
-    Chunk(CopiedList),
+    Chunk(CopiedExtentList),
     /// The inode's state in this placement group that belongs to no chunk. Sent after the chunks,
     /// and ends the copy of the inode.
-    Scope(CopiedScope),
+    InodeState(CopiedInodeState),
     /// Ends the copy: the member drops everything that the copy did not include.
     End,
     /// A client's write, which the primary has extended to whole blocks.
-    Write(ShippedWrite),
+    Write(ReplicatedWrite),
     /// Seals a generation of an inode, as `Control::Seal` does.
     Seal(InodeId, Generation),
     /// Reports a committed flush, as `Control::FlushDone` does.
@@ -98,7 +99,7 @@ pub enum Ship {
 
 /// A write as the primary journaled it.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct ShippedWrite {
+pub struct ReplicatedWrite {
     /// The inode.
     pub inode: InodeId,
     /// The chunk.
@@ -120,12 +121,12 @@ pub struct ShippedWrite {
     pub crcs: Vec<u32>,
 }
 
-impl ShippedWrite {
+impl ReplicatedWrite {
     /// Builds the deduplication entry by which a member recognises a retry of this write.
-    pub fn entry(&self) -> WindowEntry {
-        WindowEntry {
+    pub fn entry(&self) -> DedupEntry {
+        DedupEntry {
             session: self.session,
-            below: self.answered_below,
+            answered_below_sequence: self.answered_below,
             sequence: self.sequence,
             generation: self.generation,
             inode: self.inode,
@@ -137,14 +138,14 @@ impl ShippedWrite {
 /// An extent list of a chunk that is copied to another member: the chunk's dirty blocks, or the
 /// blocks pinned for a sealed generation.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct CopiedList {
+pub struct CopiedExtentList {
     /// The inode.
     pub inode: InodeId,
     /// The chunk.
     pub chunk: ChunkIndex,
     /// The sealed generation for which the blocks are pinned. `None`: the list has the chunk's
     /// current data.
-    pub pin: Option<Generation>,
+    pub pinned_generation: Option<Generation>,
     /// The extents, sorted and without overlaps.
     pub extents: Vec<CopiedExtent>,
     /// This is the last list of the chunk. The member frees staged blocks that no list uses, and
@@ -152,29 +153,29 @@ pub struct CopiedList {
     ///
     /// The window entries sent before for this chunk go into the same record: a member never has
     /// them without the data (R46).
-    pub last: bool,
+    pub is_last_list: bool,
 }
 
-/// A range of blocks in a chunk, and where its data is among the blocks that [`Ship::Stage`]
-/// transferred.
+/// A range of blocks in a chunk, and where its data is among the blocks that
+/// [`ReplicationOp::Stage`] transferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct CopiedExtent {
     /// The index of the extent's first block within the chunk.
-    pub first: u16,
+    pub first_block_index: u16,
     /// Number of blocks in the extent.
     pub blocks: u16,
     /// Valid bytes of the last block.
-    pub tail: u16,
+    pub last_block_bytes: u16,
     /// The generation under which the blocks were written.
     pub generation: Generation,
-    /// The index of the extent's first block among those that [`Ship::Stage`] transferred.
-    pub staged: u16,
+    /// The index of the extent's first block among those that [`ReplicationOp::Stage`] transferred.
+    pub first_staged_block: u16,
 }
 
 /// The state of an inode in one placement group: minimum generation, layout version, seals and
 /// high-water marks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct CopiedScope {
+pub struct CopiedInodeState {
     /// The inode.
     pub inode: InodeId,
     /// The lowest generation that may write, as raised by seals, truncates and fences.
@@ -186,7 +187,7 @@ pub struct CopiedScope {
     /// Each sealed generation, with the highest end offset written up to that generation.
     pub seals: Vec<(Generation, u64)>,
     /// Each unflushed generation, with the highest end offset written in that generation.
-    pub marks: Vec<(Generation, u64)>,
+    pub written_end_offsets: Vec<(Generation, u64)>,
 }
 
 /// Maximum number of membership requests of each kind in one heartbeat. Further requests follow in

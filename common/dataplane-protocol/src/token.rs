@@ -182,7 +182,7 @@ impl Token {
     }
 
     /// Restricts the token by one more caveat. Any holder can do so, without a server.
-    pub fn narrow(mut self, caveat: Caveat) -> Result<Self, BadToken> {
+    pub fn with_caveat(mut self, caveat: Caveat) -> Result<Self, BadToken> {
         self.secret = caveat.sign(self.secret);
         self.claims.caveats.push(caveat);
         // Refuse claims that don't survive formatting and parsing: a path with a line break would
@@ -231,7 +231,7 @@ mod tests {
         let volumes = Caveat::Volumes(vec!["teams/a b".into(), "ü".into()]);
         let caveats = [volumes, Caveat::Until(9), Caveat::ReadOnly, Caveat::Until(12)];
         let token = Token::new(key, [3; 32], "ada", 5);
-        caveats.into_iter().try_fold(token, Token::narrow).expect("valid caveats")
+        caveats.into_iter().try_fold(token, Token::with_caveat).expect("valid caveats")
     }
 
     #[test]
@@ -259,7 +259,7 @@ mod tests {
     #[test]
     fn only_the_end_leaves_the_principal_as_it_is() {
         let token = Token::new(&ClusterKey::new([7; 32]), [3; 32], "ada", 5);
-        let with = |caveat| token.clone().narrow(caveat).expect("valid").claims.principal();
+        let with = |caveat| token.clone().with_caveat(caveat).expect("valid").claims.principal();
         assert_eq!(with(Caveat::Until(1)), token.claims.principal());
         assert_ne!(with(Caveat::ReadOnly), token.claims.principal());
     }
@@ -272,7 +272,10 @@ mod tests {
         }
         let token = Token::new(&ClusterKey::new([7; 32]), [3; 32], "ada", 5);
         for path in ["a\nread-only", "a\tb", "/a", &"a/".repeat(2000)] {
-            assert!(token.clone().narrow(Caveat::Volumes(vec![path.into()])).is_err(), "{path:?}");
+            assert!(
+                token.clone().with_caveat(Caveat::Volumes(vec![path.into()])).is_err(),
+                "{path:?}"
+            );
         }
     }
 }

@@ -18,12 +18,12 @@ use s3s::{
 
 /// A callback in a request's extensions. It is called once the request's signature is verified.
 #[derive(Clone)]
-pub struct OnProof(pub Arc<dyn Fn() + Send + Sync>);
+pub struct OnAuthenticated(pub Arc<dyn Fn() + Send + Sync>);
 
-pub struct Signed;
+pub struct RequireSignature;
 
 #[async_trait::async_trait]
-impl S3Access for Signed {
+impl S3Access for RequireSignature {
     async fn check(&self, cx: &mut S3AccessContext<'_>) -> S3Result<()> {
         if cx.credentials().is_none() {
             return Err(s3_error!(AccessDenied, "Signature is required"));
@@ -31,7 +31,7 @@ impl S3Access for Signed {
         if let Some(name) = unsigned_header(cx.uri().query().unwrap_or_default(), cx.headers()) {
             return Err(s3_error!(AccessDenied, "the signature does not cover the header {name}"));
         }
-        if let Some(OnProof(proved)) = cx.extensions_mut().get() {
+        if let Some(OnAuthenticated(proved)) = cx.extensions_mut().get() {
             proved();
         }
         Ok(())
@@ -59,7 +59,7 @@ fn unsigned_header<'h>(query: &str, headers: &'h HeaderMap) -> Option<&'h str> {
 
 /// Whether a request is an upload from an HTML form. The s3s library would read the whole file of
 /// such a request into memory, even without a signature.
-pub fn is_form(method: &Method, headers: &HeaderMap) -> bool {
+pub fn is_form_upload(method: &Method, headers: &HeaderMap) -> bool {
     let names_form = |text: &[u8]| text.to_ascii_lowercase().starts_with(b"multipart/form-data");
     let mut types = headers.get_all(CONTENT_TYPE).into_iter();
     method == Method::POST && types.any(|value| names_form(value.as_bytes().trim_ascii()))

@@ -1,7 +1,7 @@
 //! The HTTP port that all of Ebbtide's HTTP servers use, and the metrics that each server offers.
 //!
 //! A request arrives at [`port`], which limits connections, does TLS, and calls its server's
-//! [`port::Answer`]. The servers are the gateway, the embedded S3 server, the web page and
+//! [`port::RequestHandler`]. The servers are the gateway, the embedded S3 server, the web page and
 //! [`metrics`].
 //!
 //! The two S3 servers share three more steps. [`access`] refuses a request whose signature doesn't

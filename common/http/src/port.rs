@@ -37,7 +37,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use crate::access::OnProof;
+use crate::access::OnAuthenticated;
 
 /// Maximum number of bytes in one read from a connection, and so in one piece of a received body.
 const READ_BYTES_MAX: usize = 128 * 1024;
@@ -62,7 +62,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The function with which a server answers each HTTP request.
-pub type Answer = Box<
+pub type RequestHandler = Box<
     dyn Fn(hyper::Request<Incoming>) -> BoxFuture<'static, Result<HttpResponse, HttpError>>
         + Send
         + Sync,
@@ -70,9 +70,9 @@ pub type Answer = Box<
 
 /// The settings of an HTTP port: request handler, connection limit and TLS.
 pub struct Port {
-    /// The request handler. Each request has two extensions: [`OnProof`], and the client's
+    /// The request handler. Each request has two extensions: [`OnAuthenticated`], and the client's
     /// `SocketAddr`.
-    pub answer: Answer,
+    pub answer: RequestHandler,
     pub connections_max: usize,
     /// Returns the TLS configuration for a new connection. `None`: the port serves plain HTTP.
     pub tls: Option<Box<dyn Fn() -> Arc<rustls::ServerConfig> + Send + Sync>>,
@@ -260,7 +260,7 @@ async fn serve_requests(
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
     let of_proof = Arc::clone(&slot);
-    let proved = OnProof(Arc::new(move || of_proof.mark_authenticated_and_busy()));
+    let proved = OnAuthenticated(Arc::new(move || of_proof.mark_authenticated_and_busy()));
     let handler = service_fn(|mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(proved.clone());
         request.extensions_mut().insert(from);
@@ -305,16 +305,16 @@ fn with_date_header(mut reply: HttpResponse) -> HttpResponse {
 
 /// Counts the replies of a port, for its metrics.
 #[derive(Debug, Default)]
-pub struct Replies {
+pub struct ReplyCounters {
     /// Number of replies in each status class, from 2xx to 5xx.
     replies_by_status_class: [AtomicU64; 4],
     waited_us: AtomicU64,
 }
 
-impl Replies {
+impl ReplyCounters {
     /// Wraps a request handler so that its replies are counted. A request that ends in a closed
     /// connection counts as 5xx.
-    pub fn count(self: &Arc<Self>, answer: Answer) -> Answer {
+    pub fn count(self: &Arc<Self>, answer: RequestHandler) -> RequestHandler {
         let replies = Arc::clone(self);
         Box::new(move |request| {
             let (begun, answered, replies) =
@@ -339,7 +339,7 @@ impl Replies {
 
     /// Returns the total time from the arrival of a request's headers until the reply's headers
     /// were ready, over all requests.
-    pub fn waited(&self) -> Duration {
+    pub fn total_wait_time(&self) -> Duration {
         Duration::from_micros(self.waited_us.load(Relaxed))
     }
 }

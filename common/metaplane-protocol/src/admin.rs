@@ -1,12 +1,12 @@
 //! Requests of the controller and of operators.
 
 use crate::attr::Time;
-use crate::bill::Line;
-use crate::check::{CheckProgress, Repair, Strays};
+use crate::bill::BillLine;
+use crate::check::{CheckProgress, Repair, StrayDataReport};
 use crate::dump::{DumpPage, LoadStep, Record};
 use crate::history::History;
 use crate::job::JobTotals;
-use crate::placement::{members_of, spread};
+use crate::placement::{assign_unreplicated_groups, members_of};
 use crate::user_table::{Change, User, VolumeStatus};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::stats::S3Requests;
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// The leader undoes a shutdown that isn't final if `ebb down` makes no call for this long
 /// (PROTOCOL R102).
-pub const SHUTDOWN_LEASE: Duration = Duration::from_secs(10);
+pub const UNCONFIRMED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request of an operator or the controller.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -36,15 +36,16 @@ pub enum AdminCall {
     Status,
     /// Sets the number of data nodes, and ends automatic sizing (`ebb scale N`); persisted. Reply
     /// `Done`.
-    SetDesired {
+    SetDesiredNodes {
         /// The wanted number of data nodes.
         nodes: u32,
     },
     /// From now on the controller chooses the number of data nodes (`ebb scale auto`); persisted.
     /// Reply `Done`.
-    Size(Sizing),
+    EnableAutoSizing(SizingLimits),
     /// Sets the number of data nodes to the controller's choice. Refused unless automatic sizing
-    /// (`Size`) is on, because an operator may just have set a number by hand. Reply `Done`.
+    /// (`EnableAutoSizing`) is on, because an operator may just have set a number by hand. Reply
+    /// `Done`.
     Resize {
         /// The wanted number of data nodes.
         nodes: u32,
@@ -52,7 +53,7 @@ pub enum AdminCall {
         reason: String,
     },
     /// Replaces the list of warnings that the controller shows to operators. Reply `Done`.
-    Warn(Vec<String>),
+    SetWarnings(Vec<String>),
     /// Sets a data node's state. `Gone` is refused unless the node is in no placement group, and
     /// has since reported that it has no dirty data and no pins (I8). Reply `Done`.
     SetNodeState {
@@ -91,7 +92,7 @@ pub enum AdminCall {
     },
     /// `ebb down`: refuses new grants, creates and joins, then flushes everything. Reply
     /// [`AdminReply::Flushed`]. When nothing remains dirty, the caller sends `ConfirmShutdown`. The
-    /// leader undoes a shutdown after [`SHUTDOWN_LEASE`] without either call.
+    /// leader undoes a shutdown after [`UNCONFIRMED_SHUTDOWN_TIMEOUT`] without either call.
     Shutdown {
         /// Whether to discard dirty data instead of flushing it.
         abandon: bool,
@@ -112,7 +113,7 @@ pub enum AdminCall {
     },
     /// Removes a data node whose store was wiped from the cluster map. The node must have no lease
     /// and be in no placement group. Reply `Done`.
-    Forget {
+    ForgetNode {
         /// The data node.
         node: NodeId,
     },
@@ -126,17 +127,18 @@ pub enum AdminCall {
     /// number. The reply comes when there are findings, or after a second. Only one check runs at a
     /// time, and it ends if no call continues it. Reply [`AdminReply::Check`].
     Check(Option<u64>),
-    /// Applies repairs that a consistency check proposed, at most [`crate::check::BATCH_MAX`].
-    /// Reply `Done`.
+    /// Applies repairs that a consistency check proposed, at most
+    /// [`crate::check::FINDINGS_PER_CALL_MAX`]. Reply `Done`.
     Repair(Vec<Repair>),
     /// Finds dirty data on data nodes that the namespace doesn't know of (I2). Data that is just
-    /// being deleted shows up, too. Reply [`AdminReply::Strays`].
-    Strays,
+    /// being deleted shows up, too. Reply [`AdminReply::StrayData`].
+    StrayData,
     /// Starts a dump of the namespace and returns its first page (`None`), or returns the next page
     /// of the dump with this number and position. Only one dump runs at a time, and its snapshot is
     /// deleted if no call continues it. Reply [`AdminReply::Dump`].
     Dump(Option<(u64, Vec<u8>)>),
-    /// Loads part of a dump, in order; at most [`crate::dump::RECORDS_MAX`] records. Reply `Done`.
+    /// Loads part of a dump, in order; at most [`crate::dump::RECORDS_PER_PAGE_MAX`] records. Reply
+    /// `Done`.
     Load(LoadStep, Vec<Record>),
     /// Lists the Raft voters, and how far each voter has replicated the log. Reply
     /// [`AdminReply::Voters`].
@@ -302,7 +304,7 @@ impl AbandonReport {
 
 /// A data node whose lease has expired, so that it serves no requests.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
-pub struct CutOff {
+pub struct UnreachableNode {
     /// The data node.
     pub node: NodeId,
     /// Time since the node's lease expired, in ms.
@@ -335,7 +337,7 @@ pub struct NodeStatus {
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
-pub struct Sizing {
+pub struct SizingLimits {
     /// Minimum number of data nodes.
     pub min: u32,
     /// Maximum number of data nodes; 0: the controller's default.
@@ -344,7 +346,7 @@ pub struct Sizing {
     pub dry_run: bool,
 }
 
-impl Sizing {
+impl SizingLimits {
     /// Upper limit of `min` and `max`.
     pub const NODES_MAX: u32 = (1 << 24) - 1;
 
@@ -369,7 +371,7 @@ impl Sizing {
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
-pub struct GroupStates {
+pub struct PgStateCounts {
     /// Placement groups in which all wanted members are in sync.
     pub in_sync: u32,
     /// Placement groups that lack in-sync members, and are copying data to a new member.
@@ -380,7 +382,7 @@ pub struct GroupStates {
     pub unheld: u32,
 }
 
-impl GroupStates {
+impl PgStateCounts {
     /// Counts the placement groups of a cluster map by state. `replicas` is the cluster's default
     /// number of members per group.
     pub fn of(map: &ClusterMap, replicas: u8) -> Self {
@@ -401,10 +403,10 @@ impl GroupStates {
 impl ClusterStatus {
     /// Counts the placement groups whose members differ from those that [`crate::placement`] wants.
     /// These groups are moving, or wait for an unreachable node.
-    pub fn misplaced(&self) -> usize {
+    pub fn count_misplaced_groups(&self) -> usize {
         let active: Vec<&NodeInfo> =
             self.map.nodes.iter().filter(|n| n.state == NodeState::Active).collect();
-        let spread = spread(&self.map, &active);
+        let spread = assign_unreplicated_groups(&self.map, &active);
         let wanted = |pg: PgId| match self.map.replicas(pg, self.replicas) {
             0 | 1 => spread.get(&pg).copied().into_iter().collect(),
             copies => members_of(pg, &active, usize::from(copies)),
@@ -418,7 +420,7 @@ impl ClusterStatus {
 
     /// Counts the placement groups of `node` in which a member lacks a complete copy. This includes
     /// replicated groups that the node has yet to join.
-    pub fn unsynced_groups(&self, node: NodeId) -> usize {
+    pub fn count_unsynced_groups(&self, node: NodeId) -> usize {
         let active: Vec<&NodeInfo> =
             self.map.nodes.iter().filter(|n| n.state == NodeState::Active).collect();
         // A backup that has restarted stays a member while it catches up, so the cluster map
@@ -445,7 +447,7 @@ impl ClusterStatus {
     }
 
     /// The nodes that have registered under a name, the oldest first.
-    pub fn named(&self, name: &str) -> Vec<NodeId> {
+    pub fn nodes_named(&self, name: &str) -> Vec<NodeId> {
         let mut ids = Vec::from_iter(self.nodes.iter().filter(|n| n.name == name).map(|n| n.node));
         ids.retain(|id| self.map.node(*id).is_some());
         ids.sort_unstable();
@@ -460,8 +462,8 @@ impl ClusterStatus {
     /// Returns a copy of the status that lists only the nodes of one storage medium. The placement
     /// groups are not filtered.
     #[must_use]
-    pub fn only(&self, medium: Medium) -> Self {
-        let stays = |node| self.map.is_in_memory(node) == (medium == Medium::Memory);
+    pub fn with_only_medium(&self, medium: Medium) -> Self {
+        let stays = |node| self.map.is_memory_node(node) == (medium == Medium::Memory);
         let mut part = self.clone();
         part.map.nodes.retain(|n| stays(n.id));
         part.nodes.retain(|n| stays(n.node));
@@ -480,7 +482,7 @@ pub struct ClusterStatus {
     /// Minimum number of in-sync members that a placement group needs to accept writes.
     pub min_in_sync: u8,
     /// Numbers of placement groups in each state of replication.
-    pub groups: GroupStates,
+    pub groups: PgStateCounts,
     /// The wanted number of data nodes.
     pub desired_nodes: u32,
     /// The last wanted number of data nodes that was above zero. A cluster without nodes starts
@@ -491,13 +493,13 @@ pub struct ClusterStatus {
     pub wake_wanted: bool,
     /// The limits of automatic sizing, and the reason for the wanted number of nodes. `None`: an
     /// operator set the number by hand.
-    pub sizing: Option<(Sizing, String)>,
+    pub sizing: Option<(SizingLimits, String)>,
     /// The placement groups that are moving to other cores.
     pub moves: Vec<PgId>,
     /// The status of each data node.
     pub nodes: Vec<NodeStatus>,
     /// The data nodes whose lease has expired, so that they serve no requests.
-    pub cut_off: Vec<CutOff>,
+    pub cut_off: Vec<UnreachableNode>,
     /// Files whose data was lost with an abandoned node.
     pub lost_files: u64,
     /// Inodes not yet in S3 (data, attributes or name).
@@ -514,13 +516,13 @@ pub struct ClusterStatus {
     pub bucket: String,
     /// Warnings, such as features that the S3 server lacks.
     pub warnings: Vec<String>,
-    /// The part of `warnings` that came with [`AdminCall::Warn`].
+    /// The part of `warnings` that came with [`AdminCall::SetWarnings`].
     #[serde(skip)]
     pub controller_warnings: Vec<String>,
     /// Changes that are overdue for S3, and conflicts with other writers of the bucket. Some of
     /// `warnings` are made from this field.
     #[serde(skip)]
-    pub unstored: Unstored,
+    pub unstored: UnstoredChanges,
     /// Last S3 error and its age in ms.
     pub s3_error: Option<(String, u64)>,
     /// Whether the last S3 request of the leader or of a data node failed, and did so recently.
@@ -528,7 +530,7 @@ pub struct ClusterStatus {
     /// Recent duration of a sync of the leader's log, in ms, in the slowest metadata shard.
     pub meta_sync_ms: u64,
     /// Request counters of the whole cluster.
-    pub totals: Totals,
+    pub totals: RequestTotals,
     /// Sums over all jobs.
     pub jobs: JobTotals,
     /// Whether the cluster is shutting down.
@@ -547,7 +549,7 @@ pub struct ClusterStatus {
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
-pub struct Totals {
+pub struct RequestTotals {
     /// Reads that data nodes answered.
     pub reads: u64,
     /// Writes that data nodes answered.
@@ -564,7 +566,7 @@ pub struct Totals {
     pub s3: S3Requests,
 }
 
-impl Totals {
+impl RequestTotals {
     /// Sums up the counters of one process's cores, and adds the process's S3 requests.
     pub fn of(cores: &[CoreStats], s3: S3Requests) -> Self {
         let sum = |of: fn(&CoreStats) -> u64| cores.iter().map(of).fold(0, u64::saturating_add);
@@ -596,7 +598,7 @@ impl Totals {
 
 /// Changes that are overdue for S3, and conflicts with other writers of the bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Unstored {
+pub struct UnstoredChanges {
     /// One message for operators about each of the oldest files and keys that are overdue for S3.
     pub overdue: Vec<String>,
     /// Whether S3 refuses a change until a person fixes the cause.
@@ -615,7 +617,7 @@ pub struct Conflict {
     pub is_lost: bool,
 }
 
-impl Unstored {
+impl UnstoredChanges {
     /// Adds the overdue changes and conflicts of another metadata shard.
     pub fn add(&mut self, other: Self) {
         self.overdue.extend(other.overdue);
@@ -642,13 +644,13 @@ pub enum AdminReply {
     /// A page of a dump.
     Dump(DumpPage),
     /// Dirty data that the namespace doesn't know of, and the nodes that didn't answer.
-    Strays(Strays),
+    StrayData(StrayDataReport),
     /// All users of the cluster.
     Users(Vec<User>),
     /// Volumes, in the order of their paths.
     Volumes(Vec<VolumeStatus>),
     /// The lines of the bill, sorted by user and path.
-    Usage(Vec<Line>),
+    Usage(Vec<BillLine>),
     /// The text of a token.
     Token(String),
     /// The number of metadata shards, and of renames between them.

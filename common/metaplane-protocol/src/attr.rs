@@ -78,18 +78,18 @@ impl FileKind {
     /// [`Attr::size`] of an inode of this kind with the content `text`.
     pub fn inline_size(self, text: &[u8]) -> u64 {
         match self {
-            Self::CharDevice | Self::BlockDevice => device_of(text).map_or(0, u64::from),
+            Self::CharDevice | Self::BlockDevice => parse_device_number(text).map_or(0, u64::from),
             _ => text.len() as u64,
         }
     }
 
     /// Whether `text` is valid content for an inode of this kind. Always false for kinds that don't
     /// keep their content in the inode ([`Self::is_inline`]).
-    pub fn may_hold(self, text: &[u8]) -> bool {
+    pub fn is_valid_inline_content(self, text: &[u8]) -> bool {
         match self {
             Self::Symlink => !text.is_empty() && !text.contains(&0),
             Self::Fifo | Self::Socket => text.is_empty(),
-            Self::CharDevice | Self::BlockDevice => device_of(text).is_some(),
+            Self::CharDevice | Self::BlockDevice => parse_device_number(text).is_some(),
             Self::File | Self::Directory | Self::HardLink => false,
         }
     }
@@ -108,7 +108,7 @@ pub fn device_text(device: u32) -> Vec<u8> {
 }
 
 /// Parses "MAJOR:MINOR" into a device number: the reverse of [`device_text`].
-pub fn device_of(text: &[u8]) -> Option<u32> {
+pub fn parse_device_number(text: &[u8]) -> Option<u32> {
     let (major, minor) = str::from_utf8(text).ok()?.split_once(':')?;
     let number = |t: &str, max: u32| t.parse().ok().filter(|n: &u32| *n <= max);
     let (major, minor) = (number(major, 0xfff)?, number(minor, 0xf_ffff)?);
@@ -130,7 +130,8 @@ pub struct Attr {
     pub gid: u32,
     /// Number of names; 0: unlinked but open.
     pub nlink: u32,
-    /// Bytes (for a symlink the length of its target); for a device its number ([`device_of`]).
+    /// Bytes (for a symlink the length of its target); for a device its number
+    /// ([`parse_device_number`]).
     pub size: u64,
     /// Last access, as a client set it explicitly (reads don't update it).
     pub atime: Time,
@@ -142,7 +143,7 @@ pub struct Attr {
     pub etag: Etag,
     /// Whether the inode is a directory without a marker object in S3, which exists only because
     /// there are keys below it.
-    pub is_implied: bool,
+    pub is_implied_dir: bool,
     /// The inode's current generation, which orders writes against flushes and truncates.
     pub generation: Generation,
     /// Identifies the version of the file's content that S3 has. Data nodes tag cached chunks with
@@ -184,7 +185,7 @@ impl Attr {
             xattrs: false,
             in_job: false,
             etag: Default::default(),
-            is_implied: false,
+            is_implied_dir: false,
             volume: Default::default(),
         }
     }
@@ -221,11 +222,11 @@ pub struct SetAttr {
 impl SetAttr {
     /// Permission bits after this change of a file with `mode`. As in Linux, a new owner or group
     /// clears set-user-ID and set-group-ID, except for directories, or if `mode` is set.
-    pub fn mode_over(&self, mode: u32, kind: FileKind) -> u32 {
+    pub fn mode_after_change(&self, mode: u32, kind: FileKind) -> u32 {
         let owned_anew = self.uid.is_some() || self.gid.is_some();
         match self.mode {
             Some(mode) => mode & 0o7777,
-            None if owned_anew && kind != FileKind::Directory => without_privileges(mode),
+            None if owned_anew && kind != FileKind::Directory => without_setid_bits(mode),
             None => mode,
         }
     }
@@ -234,7 +235,13 @@ impl SetAttr {
 /// Permission bits and group of a new inode that is requested with `mode` and `gid`, in a directory
 /// with `dir_mode` and `dir_gid`. As in Linux, a set-group-ID directory passes its group on, and to
 /// directories also the bit.
-pub fn made_in(dir_mode: u32, dir_gid: u32, kind: FileKind, mode: u32, gid: u32) -> (u32, u32) {
+pub fn inherited_mode_and_gid(
+    dir_mode: u32,
+    dir_gid: u32,
+    kind: FileKind,
+    mode: u32,
+    gid: u32,
+) -> (u32, u32) {
     const SET_GID: u32 = 0o2000;
     match (dir_mode & SET_GID, kind) {
         (0, _) => (mode, gid),
@@ -245,7 +252,7 @@ pub fn made_in(dir_mode: u32, dir_gid: u32, kind: FileKind, mode: u32, gid: u32)
 
 /// Permission bits without set-user-ID, and without set-group-ID if the group may execute the file
 /// (else that bit means mandatory locking).
-pub fn without_privileges(mode: u32) -> u32 {
+pub fn without_setid_bits(mode: u32) -> u32 {
     const SET_UID: u32 = 0o4000;
     const SET_GID: u32 = 0o2000;
     const GROUP_MAY_EXECUTE: u32 = 0o010;
@@ -273,15 +280,15 @@ mod tests {
             [(0x0801, "8:1"), (0x0103, "1:3"), (0, "0:0"), (0xffff_ffff, "4095:1048575")]
         {
             assert_eq!(device_text(device), text.as_bytes());
-            assert_eq!(device_of(text.as_bytes()), Some(device));
+            assert_eq!(parse_device_number(text.as_bytes()), Some(device));
         }
         for bad in ["", "1", "1:", ":1", "4096:0", "0:1048576", "1:2:3", "-1:2", "a:b"] {
-            assert_eq!(device_of(bad.as_bytes()), None, "{bad}");
+            assert_eq!(parse_device_number(bad.as_bytes()), None, "{bad}");
         }
         let mut device = 1u32;
         for _ in 0..1000 {
             device = device.wrapping_mul(2_654_435_761).rotate_left(7);
-            assert_eq!(device_of(&device_text(device)), Some(device));
+            assert_eq!(parse_device_number(&device_text(device)), Some(device));
         }
     }
 }

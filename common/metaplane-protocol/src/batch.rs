@@ -10,35 +10,35 @@ use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// Maximum number of changes in one batch.
-pub const CHANGES_MAX: usize = 512;
+pub const CHANGES_PER_BATCH_MAX: usize = 512;
 /// Maximum size of a batch in bytes ([`Change::bytes`]).
-pub const BYTES_MAX: usize = 768 << 10;
+pub const BATCH_BYTES_MAX: usize = 768 << 10;
 /// Maximum size in bytes of a batch from a client with a token. Such clients have a lower limit for
 /// all requests.
-pub const TOKEN_BYTES_MAX: usize = 160 << 10;
+pub const TOKEN_BATCH_BYTES_MAX: usize = 160 << 10;
 /// Maximum number of directories whose delegation one batch can request.
-pub const WANTED_MAX: usize = 32;
+pub const WANTED_DIRS_MAX: usize = 32;
 /// Maximum total number of entries in the directories that are delegated in reply to one batch.
-pub const LISTED_MAX: u32 = 4_096;
+pub const DELEGATED_ENTRIES_MAX: u32 = 4_096;
 /// Maximum number of bytes by which the S3 key of a locally created file may be longer than the key
 /// prefix of the delegated directory.
 pub const KEY_HEADROOM_BYTES: usize = 400;
 /// A placeholder for a directory id that means all delegations of a session in a metadata shard.
 /// The root directory's id is free for this purpose, because the root is never delegated.
-pub const ALL: InodeId = InodeId::ROOT;
+pub const ALL_DELEGATIONS: InodeId = InodeId::ROOT;
 /// The text of an `Again` error when the directory is delegated to another session.
-pub const DELEGATED: &str = "delegated";
+pub const DELEGATED_REASON: &str = "delegated";
 /// Size of a change in bytes, without its name and its inline data.
 const CHANGE_OVERHEAD_BYTES: usize = 160;
-/// Maximum number of inodes that one [`Act::Return`] lists.
+/// Maximum number of inodes that one [`ChangeKind::Return`] lists.
 pub const IN_KERNEL_MAX: usize = 1_000;
-/// Maximum number of inodes that all returns of a batch can list within [`BYTES_MAX`].
-pub const IN_KERNEL_PER_BATCH_MAX: usize = BYTES_MAX / CHANGE_OVERHEAD_BYTES;
-const _: () = assert!((1 + IN_KERNEL_MAX) * CHANGE_OVERHEAD_BYTES <= TOKEN_BYTES_MAX);
+/// Maximum number of inodes that all returns of a batch can list within [`BATCH_BYTES_MAX`].
+pub const IN_KERNEL_PER_BATCH_MAX: usize = BATCH_BYTES_MAX / CHANGE_OVERHEAD_BYTES;
+const _: () = assert!((1 + IN_KERNEL_MAX) * CHANGE_OVERHEAD_BYTES <= TOKEN_BATCH_BYTES_MAX);
 
 /// The attributes of an inode that a client sets locally while it holds the directory's delegation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Stat {
+pub struct DelegatedAttrs {
     /// Permission bits.
     pub mode: u32,
     /// The owner's user id.
@@ -53,7 +53,7 @@ pub struct Stat {
     pub ctime: Time,
 }
 
-impl From<&Attr> for Stat {
+impl From<&Attr> for DelegatedAttrs {
     fn from(&Attr { mode, uid, gid, atime, mtime, ctime, .. }: &Attr) -> Self {
         Self { mode, uid, gid, atime, mtime, ctime }
     }
@@ -67,15 +67,15 @@ pub struct Change {
     /// The inode that the change creates, modifies or removes.
     pub inode: InodeId,
     /// The kind of change, with its arguments.
-    pub act: Act,
+    pub act: ChangeKind,
 }
 
 /// What a [`Change`] does.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Act {
+pub enum ChangeKind {
     /// Creates the inode. The client builds the inode id from a number reserved for its session
-    /// ([`Numbers`]) and the directory's [`InodeId::origin`]. A new directory is delegated to the
-    /// session.
+    /// ([`ReservedInodeNumbers`]) and the directory's [`InodeId::origin`]. A new directory is
+    /// delegated to the session.
     Make {
         /// The name of the new inode.
         name: Name,
@@ -84,7 +84,7 @@ pub enum Act {
         /// A file, a directory or a symbolic link.
         kind: FileKind,
         /// The attributes of the new inode.
-        stat: Stat,
+        stat: DelegatedAttrs,
         /// The inline data of a file, or the target of a link. `None`: the file is still open, and
         /// a later `Set` may bring its inline data.
         inline_data: Option<InlineData>,
@@ -95,7 +95,7 @@ pub enum Act {
         /// replaced.
         lineage: Lineage,
         /// The new attributes.
-        stat: Stat,
+        stat: DelegatedAttrs,
         /// The content of a small file that an earlier change created while the file was still
         /// open.
         inline_data: Option<InlineData>,
@@ -111,8 +111,8 @@ pub enum Act {
         /// replaced.
         lineage: Lineage,
     },
-    /// Returns the delegation of the directory. If the directory is [`ALL`], returns all
-    /// delegations.
+    /// Returns the delegation of the directory. If the directory is [`ALL_DELEGATIONS`], returns
+    /// all delegations.
     Return {
         /// The inodes that the holder's kernel may still have cached: the directory, and files in
         /// it. At most [`IN_KERNEL_MAX`]. The leader gives them a grace period (R171), and leaves
@@ -123,40 +123,42 @@ pub enum Act {
 
 impl Change {
     /// Builds the change that returns the delegation of `dir`, or all delegations if `dir` is
-    /// [`ALL`].
-    pub fn returns(dir: InodeId) -> Self {
+    /// [`ALL_DELEGATIONS`].
+    pub fn delegation_return(dir: InodeId) -> Self {
         Self::returns_early(dir, Vec::new())
     }
 
     /// The return of a delegation, while the holder's kernel may still use these inodes.
     pub fn returns_early(dir: InodeId, in_kernel: Vec<InodeId>) -> Self {
-        Self { dir, inode: dir, act: Act::Return { in_kernel } }
+        Self { dir, inode: dir, act: ChangeKind::Return { in_kernel } }
     }
 
     /// Whether the change returns a delegation.
     pub fn is_return(&self) -> bool {
-        matches!(self.act, Act::Return { .. })
+        matches!(self.act, ChangeKind::Return { .. })
     }
 
     /// The name that the change adds or removes.
     pub fn name(&self) -> Option<&[u8]> {
         match &self.act {
-            Act::Make { name, .. } | Act::Remove { name, .. } => Some(name),
-            Act::Set { .. } | Act::Return { .. } => None,
+            ChangeKind::Make { name, .. } | ChangeKind::Remove { name, .. } => Some(name),
+            ChangeKind::Set { .. } | ChangeKind::Return { .. } => None,
         }
     }
 
     /// The inline data of the change's file, or the target of its link.
     pub fn inline_data(&self) -> Option<&InlineData> {
         match &self.act {
-            Act::Make { inline_data, .. } | Act::Set { inline_data, .. } => inline_data.as_ref(),
-            Act::Remove { .. } | Act::Return { .. } => None,
+            ChangeKind::Make { inline_data, .. } | ChangeKind::Set { inline_data, .. } => {
+                inline_data.as_ref()
+            }
+            ChangeKind::Remove { .. } | ChangeKind::Return { .. } => None,
         }
     }
 
     /// An upper bound on the size of the change in a request.
     pub fn bytes(&self) -> usize {
-        if let Act::Return { in_kernel } = &self.act {
+        if let ChangeKind::Return { in_kernel } = &self.act {
             // The leader checks each of these inodes, so each counts as a change.
             return CHANGE_OVERHEAD_BYTES * (1 + in_kernel.len());
         }
@@ -168,13 +170,14 @@ impl Change {
 
 /// The directories that a client asks to have delegated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Wanted {
-    /// The directories, at most [`WANTED_MAX`]. A file system call of the client is waiting for the
-    /// first directory.
+pub struct WantedDelegations {
+    /// The directories, at most [`WANTED_DIRS_MAX`]. A file system call of the client is waiting
+    /// for the first directory.
     pub dirs: Vec<InodeId>,
     /// Whether the leader should also delegate the subdirectories, depth first.
-    pub is_deep: bool,
-    /// Maximum total number of entries in the delegated directories; at most [`LISTED_MAX`].
+    pub includes_subdirs: bool,
+    /// Maximum total number of entries in the delegated directories; at most
+    /// [`DELEGATED_ENTRIES_MAX`].
     pub names_max: u32,
 }
 
@@ -188,18 +191,19 @@ pub struct Batch {
     /// The batch's number, which rises within a session. The state machine uses it to ignore a
     /// batch that is sent again.
     pub number: u64,
-    /// The changes: at most [`CHANGES_MAX`], with at most [`BYTES_MAX`] bytes in total.
+    /// The changes: at most [`CHANGES_PER_BATCH_MAX`], with at most [`BATCH_BYTES_MAX`] bytes in
+    /// total.
     pub changes: Vec<Change>,
     /// The directories to delegate to the session after the changes are applied.
-    pub wanted: Wanted,
+    pub wanted_delegations: WantedDelegations,
     /// The leader sets this flag when it accepts no new names. The state machine then recalls all
     /// delegations of the session.
-    pub must_end: bool,
+    pub must_recall_delegations: bool,
 }
 
 impl Batch {
     /// Whether the batch is late: its changes were made in an earlier session than `sender`.
-    pub fn is_late_in(&self, sender: SessionId) -> bool {
+    pub fn is_from_earlier_session(&self, sender: SessionId) -> bool {
         ![SessionId(0), sender].contains(&self.session)
     }
 
@@ -207,7 +211,7 @@ impl Batch {
     /// `bytes_max` are left out.
     pub fn in_kernel(&self, bytes_max: usize) -> BTreeSet<InodeId> {
         let lists = self.changes.iter().filter_map(|change| match &change.act {
-            Act::Return { in_kernel } => Some(in_kernel),
+            ChangeKind::Return { in_kernel } => Some(in_kernel),
             _ => None,
         });
         lists.flatten().copied().take(bytes_max / CHANGE_OVERHEAD_BYTES).collect()
@@ -222,13 +226,13 @@ impl Batch {
     /// Adds a change. If it sets attributes or inline data of the same inode as the last change,
     /// the two are merged where possible.
     pub fn push(&mut self, mut change: Change) {
-        if let Act::Set { stat: new, inline_data: given, .. } = &mut change.act
+        if let ChangeKind::Set { stat: new, inline_data: given, .. } = &mut change.act
             && let Some(last) = self.changes.last_mut().filter(|last| last.inode == change.inode)
             // The etag is derived from the ctime of a `Make`, or of the change that brings inline
             // data. So only such a change may be merged into a `Make`.
-            && (given.is_some() || matches!(last.act, Act::Set { .. }))
-            && matches!(last.act, Act::Make { kind: FileKind::File, .. } | Act::Set { .. })
-            && let Act::Make { stat, inline_data, .. } | Act::Set { stat, inline_data, .. } = &mut last.act
+            && (given.is_some() || matches!(last.act, ChangeKind::Set { .. }))
+            && matches!(last.act, ChangeKind::Make { kind: FileKind::File, .. } | ChangeKind::Set { .. })
+            && let ChangeKind::Make { stat, inline_data, .. } | ChangeKind::Set { stat, inline_data, .. } = &mut last.act
             && inline_data.is_none()
         {
             (*stat, *inline_data) = (*new, given.take());
@@ -241,9 +245,9 @@ impl Batch {
 /// Inode numbers that are reserved for one session, as ascending, half-open ranges. The numbers
 /// lack the upper bits of an inode id ([`InodeId::origin`]).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Numbers(pub Vec<(u64, u64)>);
+pub struct ReservedInodeNumbers(pub Vec<(u64, u64)>);
 
-impl Numbers {
+impl ReservedInodeNumbers {
     /// The lowest number.
     pub fn first(&self) -> Option<u64> {
         self.0.first().map(|(start, _)| *start)
@@ -278,19 +282,19 @@ impl Numbers {
 
 /// What the state machine has done with a batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Applied {
+pub struct BatchOutcome {
     /// All inode numbers that are now reserved for the session.
-    pub numbers: Numbers,
+    pub numbers: ReservedInodeNumbers,
     /// The requested directories that are now delegated to the session.
-    pub delegated: Vec<InodeId>,
+    pub delegated_dirs: Vec<InodeId>,
     /// The session has to return all delegations.
     pub is_recalled: bool,
     /// The directories in which changes were dropped, because the directory's job has ended or the
     /// change was invalid.
-    pub dropped_in: Vec<InodeId>,
+    pub dirs_with_dropped_changes: Vec<InodeId>,
     /// Whether changes were lost: the batch comes from an earlier session, and changes were dropped
     /// for a reason other than the end of a job.
-    pub is_lost: bool,
+    pub has_lost_changes: bool,
 }
 
 /// The attributes and entries of a directory that was just delegated.
@@ -304,9 +308,9 @@ pub struct Listing {
 
 /// Reply to a batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Batched {
+pub struct BatchReply {
     /// The state machine's result, which it remembers for retries.
-    pub applied: Applied,
+    pub applied: BatchOutcome,
     /// The contents of the newly delegated directories.
     pub listings: Vec<Listing>,
     /// The leader's time.

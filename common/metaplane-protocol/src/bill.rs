@@ -5,7 +5,7 @@ use ebb_dataplane_protocol::{UserId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Maximum number of lines in one reply. In a longer bill, the smallest jobs are summed up by user.
-pub const LINES_MAX: usize = 10_000;
+pub const BILL_LINES_MAX: usize = 10_000;
 
 /// Converts a time to whole hours since 1970.
 pub fn hour_of(time: Time) -> u64 {
@@ -26,7 +26,7 @@ pub fn hour_of(time: Time) -> u64 {
     serde::Serialize,
     serde::Deserialize,
 )]
-pub struct Used {
+pub struct UsageByteMs {
     /// The exact size of the volume's files, wherever their bytes are, in byte-milliseconds.
     pub stored: u128,
     /// The volume's blocks on devices of data nodes, with all copies, in byte-milliseconds.
@@ -36,7 +36,7 @@ pub struct Used {
     pub memory: u128,
 }
 
-impl Used {
+impl UsageByteMs {
     /// The sum of two usages.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
@@ -57,7 +57,7 @@ impl Used {
 
 /// The bytes of a volume that data nodes hold now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Cached {
+pub struct CachedBytes {
     /// Bytes on the devices of data nodes.
     pub device: u64,
     /// Bytes in memory nodes.
@@ -76,7 +76,7 @@ pub struct Cached {
     serde::Serialize,
     serde::Deserialize,
 )]
-pub struct Line {
+pub struct BillLine {
     /// The user who pays.
     pub owner: UserId,
     /// The name of the user who pays; empty for [`UserId::OPERATOR`].
@@ -84,12 +84,12 @@ pub struct Line {
     /// The path of the volume or the job, with a slash at its start.
     pub path: String,
     /// The storage that the volume or job has used.
-    pub used: Used,
+    pub used: UsageByteMs,
 }
 
 /// A metadata shard's lines of the bill that may not be stored in the bucket yet, grouped by hour
 /// since 1970.
-pub type Hours = Vec<(u64, Vec<Line>)>;
+pub type BillLinesByHour = Vec<(u64, Vec<BillLine>)>;
 
 /// The result of a usage scan: the bytes that data nodes hold of each volume.
-pub type UsageScan = Vec<(VolumeId, Cached)>;
+pub type UsageScan = Vec<(VolumeId, CachedBytes)>;

@@ -10,7 +10,7 @@ use ebb_dataplane_protocol::{CoreRef, HandleId, InodeId, PgId, SessionId, Volume
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Maximum number of repairs in a call, and of findings in a reply.
-pub const BATCH_MAX: usize = 1_000;
+pub const FINDINGS_PER_CALL_MAX: usize = 1_000;
 
 /// An invariant of the namespace that `ebb fsck` checks.
 #[derive(
@@ -28,7 +28,7 @@ pub const BATCH_MAX: usize = 1_000;
     serde::Serialize,
 )]
 #[serde(rename_all = "kebab-case")]
-pub enum Rule {
+pub enum Invariant {
     /// Each record can be read, and belongs to a known table.
     Readable,
     /// Each directory entry refers to an existing inode, and that inode records the same name and
@@ -97,7 +97,7 @@ pub enum Rule {
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Finding {
     /// The invariant that is violated.
-    pub rule: Rule,
+    pub rule: Invariant,
     /// Where and how the invariant is violated, as a text for operators.
     pub what: String,
     /// The proposed repair. `None`: the right state can't be known.
@@ -164,7 +164,7 @@ pub enum Repair {
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
-pub struct Checked {
+pub struct CheckedCounts {
     /// Records of any table.
     pub records: u64,
     /// Number of inodes read.
@@ -177,7 +177,7 @@ pub struct Checked {
     pub dirty: u64,
 }
 
-impl Checked {
+impl CheckedCounts {
     /// Adds the counts of another metadata shard.
     pub fn add(&mut self, other: &Self) {
         self.records += other.records;
@@ -192,7 +192,7 @@ impl Checked {
 #[derive(
     Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize, serde::Serialize,
 )]
-pub struct Stray {
+pub struct StrayDirtyData {
     /// The core that has the dirty data.
     pub core: CoreRef,
     /// The placement group.
@@ -207,11 +207,11 @@ pub struct Stray {
 #[derive(
     Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
-pub struct Strays {
+pub struct StrayDataReport {
     /// Number of dirty inodes that were compared.
     pub compared: u64,
     /// The dirty data that the namespace doesn't know of, sorted.
-    pub strays: Vec<Stray>,
+    pub strays: Vec<StrayDirtyData>,
     /// One message for each core that didn't answer, with the reason.
     pub silent: Vec<String>,
 }
@@ -222,13 +222,13 @@ pub struct CheckProgress {
     /// The number that identifies this check. The caller passes it in its next call to continue.
     pub check: u64,
     /// Counts of the records that the check has read so far.
-    pub checked: Checked,
+    pub checked: CheckedCounts,
     /// Approximate total number of records to check; 0: unknown.
     pub records: u64,
     /// Findings since the previous call.
     pub findings: Vec<Finding>,
     /// Number of findings that were omitted, because there were too many to keep.
-    pub unnamed: u64,
+    pub omitted_findings: u64,
     /// Whether the check has ended.
     pub done: bool,
 }
@@ -236,7 +236,7 @@ pub struct CheckProgress {
 impl CheckProgress {
     /// A copy without the findings.
     pub fn clone_without_findings(&self) -> Self {
-        let Self { check, checked, records, unnamed, done, .. } = *self;
-        Self { check, checked, records, findings: Vec::new(), unnamed, done }
+        let Self { check, checked, records, omitted_findings, done, .. } = *self;
+        Self { check, checked, records, findings: Vec::new(), omitted_findings, done }
     }
 }

@@ -1,7 +1,7 @@
 //! The commands of the Raft log, and the replies of the state machine. Deterministic: the leader
 //! puts time and random numbers into the entry.
 
-use crate::admin::Sizing;
+use crate::admin::SizingLimits;
 use crate::attr::{Attr, Time};
 use crate::check::Repair;
 use crate::dump::{LoadStep, Record};
@@ -13,7 +13,7 @@ use crate::op::{Name, Op};
 use crate::rights::Holder;
 use crate::shards::{OutboxMessage, Shard};
 use crate::user_table::UserTable;
-use ebb_dataplane_protocol::control::WindowEntry;
+use ebb_dataplane_protocol::control::DedupEntry;
 use ebb_dataplane_protocol::*;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -28,14 +28,14 @@ pub struct LogEntry {
 
 /// The settings of a cluster that say what clients may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Access {
+pub struct AccessSettings {
     /// Only files of jobs can be changed (PROTOCOL R105).
     pub read_only: bool,
     /// Permission bits, uid and gid of the root directory, which has no object in S3 to store them.
     pub root: (u32, u32, u32),
 }
 
-impl Default for Access {
+impl Default for AccessSettings {
     fn default() -> Self {
         Self { read_only: false, root: (0o755, 0, 0) }
     }
@@ -54,9 +54,9 @@ pub enum Command {
         /// How often a cluster was started on this bucket. Part of every inode id.
         incarnation: Incarnation,
         /// Whether the root directory's entries must be listed from S3.
-        backed: bool,
+        lists_root_from_s3: bool,
         /// What clients may do.
-        access: Access,
+        access: AccessSettings,
     },
     /// A client's mutation.
     Client {
@@ -87,20 +87,20 @@ pub enum Command {
     /// Changes a node's state. `Gone` removes it from the cluster map.
     SetNodeState(NodeId, NodeState),
     /// Sets the wanted number of nodes.
-    SetDesired(u32),
+    SetDesiredNodes(u32),
     /// Records that a placement group begins to move to other cores, so that `ebb status` shows the
     /// move. The cluster map's version doesn't change.
     PgMoving(PgId),
     /// Saves the write deduplication entries of a placement group that is about to have no member,
     /// until the group has a member again (PROTOCOL R27). The leader sends the entries of live
     /// sessions page by page, before `SetPg`.
-    KeepWindows {
+    SaveDedupWindows {
         /// The placement group.
         pg: PgId,
         /// The epoch in which the placement group's last primary was frozen.
         from: PgEpoch,
         /// One deduplication entry for each write that was applied in the epoch `from`.
-        entries: Vec<WindowEntry>,
+        entries: Vec<DedupEntry>,
     },
     /// Sets the members of a placement group. Increments the group's epoch and the cluster map's
     /// version, and sets `since_map_version` to the new version. Refused if the group's epoch isn't
@@ -124,7 +124,7 @@ pub enum Command {
         /// The placement group's new members, primary first.
         members: Vec<CoreRef>,
         /// The state machine's count of applied commands after the lost node's lease had ended.
-        cut_off: u64,
+        applied_count_at_lease_end: u64,
     },
     /// Gives up the dirty data of those listed inodes of which an unreachable node may have the
     /// only copy. Skips the other listed inodes.
@@ -132,7 +132,7 @@ pub enum Command {
         /// The data node.
         node: NodeId,
         /// The state machine's count of applied commands after the node's lease had ended.
-        cut_off: u64,
+        applied_count_at_lease_end: u64,
         /// The inodes whose dirty data may be given up.
         inodes: Vec<InodeId>,
     },
@@ -142,7 +142,7 @@ pub enum Command {
         /// The data node.
         node: NodeId,
         /// The state machine's count of applied commands after the node's lease had ended.
-        cut_off: u64,
+        applied_count_at_lease_end: u64,
     },
     /// Sets the cluster's default replication of dirty data (R42). `min_in_sync` is also written
     /// into the cluster map.
@@ -182,7 +182,7 @@ pub enum Command {
         member: CoreRef,
         /// Whether the backup is healthy and is removed by plan. The command is then refused if too
         /// few in-sync members would remain (R48).
-        planned: bool,
+        is_planned: bool,
     },
     /// Makes an in-sync member the primary, in a new epoch and a new primary term (R44). The leader
     /// first makes sure that the old primary has stopped serving.
@@ -195,7 +195,7 @@ pub enum Command {
         to: CoreRef,
         /// Whether the old primary stays an in-sync member, because it has journaled that it
         /// stopped accepting writes. If false, the old primary leaves the placement group.
-        keep_old: bool,
+        keeps_old_primary: bool,
     },
     /// Starts (`true`) or cancels a shutdown. During a shutdown, new grants, file creates and joins
     /// of nodes are refused.
@@ -207,7 +207,7 @@ pub enum Command {
         inodes: Vec<InodeId>,
         /// Whether to store the inodes under temporary S3 keys. That is needed if renames form a
         /// cycle, or if an unlinked open file still uses the final key.
-        via_temporary: bool,
+        via_temporary_key: bool,
     },
     /// Records that all primaries have sealed the generation being flushed. Each inode goes from
     /// state Sealing to Flushing, and the next generation may be granted to writers. Plans the S3
@@ -223,8 +223,8 @@ pub enum Command {
     /// session ended (PROTOCOL §4). The file grows to that offset, unless a later truncate clips
     /// it.
     Fenced(Vec<SealedInode>),
-    /// Deletes queued messages to primaries ([`crate::flush::Notice`]) that every primary has
-    /// acknowledged. The numbers are their keys in the queue.
+    /// Deletes queued messages to primaries ([`crate::flush::PrimaryNotice`]) that every primary
+    /// has acknowledged. The numbers are their keys in the queue.
     NoticesDone(Vec<u64>),
     /// Begins to delete S3 objects, given as (key, nonce): logs each nonce, and marks the key as
     /// having a request in flight. A mere lookup of a key doesn't need this command, and reports
@@ -241,7 +241,7 @@ pub enum Command {
         dir: InodeId,
         /// The state machine's count of applied commands when the S3 request began. Entries whose
         /// key this cluster has changed since then are outdated, and are skipped.
-        listed_at: u64,
+        applied_count_at_listing: u64,
         /// The entries that S3 returned.
         entries: Vec<IngestEntry>,
         /// The range of the listing that the entries cover. `None`: the entries come from single
@@ -253,7 +253,7 @@ pub enum Command {
     SetIngestAttrs(Vec<(InodeId, String, IngestAttrs)>),
     /// Applies changes that other programs made to objects in the bucket, which the leader found by
     /// comparing files with S3.
-    Adopt(Vec<Adopt>),
+    Adopt(Vec<OutsideChange>),
     /// Records that flushes found a file's existing S3 object replaced or deleted, so that its
     /// clean bytes are not where they should be.
     BaseChanged(Vec<BaseChange>),
@@ -262,31 +262,31 @@ pub enum Command {
     Rescued(Rescue),
     /// Continues pending directory renames: marks up to this many inodes below the renamed
     /// directories, so that their objects get moved to the new S3 keys.
-    MoveStep(u32),
+    ContinueDirRenames(u32),
     /// Records that the replies to these S3 mutations were lost. Comes before the `FlushCommit` or
     /// `KeyDone` that reports the lookup. Unless the lookup finds its object, a request may still
     /// take effect later. While the leader waits for that, it repeats the command with the
     /// remaining time, so the next leader needn't start the wait anew.
-    KeyDoubt(Vec<Doubt>),
+    RecordLostReplies(Vec<LostReply>),
     /// Applies repairs that `ebb fsck` proposed. Skips those that are no longer needed.
     Repair(Vec<Repair>),
     /// Loads a part of a dump.
     Load(LoadStep, Vec<Record>),
     /// Allows this session to open files under a lease ([`crate::query::Query::Fetch`]). From then
-    /// on, a file that loses its last name stays until `Reap`.
+    /// on, a file that loses its last name stays until `DeleteUnlinked`.
     AllowOpenLeases(SessionId),
     /// Deletes unlinked files on which no session has an open lease. A file with handles stays
     /// until they are closed.
-    Reap(Vec<InodeId>),
+    DeleteUnlinked(Vec<InodeId>),
     /// Corrects the volume ids of up to this many more inodes, after a volume was created or
     /// removed.
-    Stamp(u32),
+    UpdateVolumeIds(u32),
     /// Reports the bytes of each volume that data nodes hold, and brings the bill up to date.
     UsageScan(crate::bill::UsageScan),
     /// Ends the write grants of these files. The files may be deleted already (PROTOCOL R123).
     EndGrants(Vec<InodeId>),
     /// Deletes the bill's lines of this hour, because the bucket has them now.
-    ForgetHour(u64),
+    ForgetBillHour(u64),
     /// Replaces the user table, unless the stored table has the same or a higher version.
     SetUserTable {
         /// The new user table.
@@ -300,7 +300,7 @@ pub enum Command {
     /// Cancels the move of a placement group to other cores. Starts a new epoch, in which the group
     /// accepts writes again (PROTOCOL R25). Late requests of the cancelled move name the old epoch,
     /// and are refused.
-    Stay {
+    CancelPgMove {
         /// The placement group.
         pg: PgId,
         /// The placement group's epoch when the leader decided on this command.
@@ -321,12 +321,12 @@ pub enum Command {
         deletes: Vec<String>,
     },
     /// Turns automatic sizing on, or off.
-    SetSizing(Option<Sizing>),
+    SetSizing(Option<SizingLimits>),
     /// Sets the wanted number of nodes. Refused unless automatic sizing is on.
     Resize(u32),
     /// Ends the jobs that are no longer held. Then removes up to this many directory entries of
     /// ended jobs.
-    JobStep(u32),
+    CleanUpJobs(u32),
     /// Begins a new epoch and a new primary term in each placement group of which this core is the
     /// primary (PROTOCOL R96). Refused unless the cluster map has this version.
     NewPrimaryTerm(CoreRef, MapVersion),
@@ -341,16 +341,16 @@ pub enum Command {
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum ShardCommand {
     /// Sets which metadata shard this is. Comes before `Format`, and can't be changed.
-    Be(Shard),
+    SetShardIdentity(Shard),
     /// Copies the cluster map and the wanted number of nodes from the first metadata shard.
-    Follow {
+    CopyClusterState {
         /// The cluster map; `None`: no newer one.
         map: Option<ClusterMap>,
         /// The wanted number of data nodes, and the last wanted number that was above zero.
         nodes: (u32, u32),
     },
     /// Copies a session that was opened in the first metadata shard into this shard.
-    Admit {
+    AdmitSession {
         /// The client's session.
         session: SessionId,
         /// The random identity of the session's client.
@@ -364,7 +364,7 @@ pub enum ShardCommand {
     OpenPool(u16),
     /// Registers the Raft group with this name as the metadata shard with this number, unless
     /// another Raft group is registered for that shard (PROTOCOL R68).
-    Found(u8, String),
+    RegisterShard(u8, String),
     /// Prepares a rename from this metadata shard to another: the first phase of a two-phase commit
     /// (PROTOCOL R64).
     Prepare(Prepare),
@@ -462,7 +462,7 @@ pub enum OpOutcome {
     /// The job that the session now holds.
     Job(JobInfo),
     /// The result of a batch of changes in delegated directories.
-    Applied(crate::batch::Applied),
+    Applied(crate::batch::BatchOutcome),
 }
 
 /// Reply of the state machine to a command.

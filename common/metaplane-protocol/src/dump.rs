@@ -13,7 +13,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub const DUMP_VERSION: u32 = 1;
 /// Maximum number of records in one page or call. Chosen so that this many of the longest records
 /// fit into a frame.
-pub const RECORDS_MAX: usize = 500;
+pub const RECORDS_PER_PAGE_MAX: usize = 500;
 /// Maximum size of a record's line in bytes: enough for a path, an S3 key and a symlink target, all
 /// escaped.
 pub const RECORD_BYTES_MAX: usize = 64 << 10;
@@ -130,7 +130,8 @@ pub struct Record {
     /// Whether the inode is a directory whose keys in S3 are all known.
     #[serde(default, skip_serializing_if = "is_false")]
     pub listed: bool,
-    /// The object has metadata of other programs ([`crate::flush::IngestAttrs::foreign`]).
+    /// The object has metadata of other programs
+    /// ([`crate::flush::IngestAttrs::has_foreign_metadata`]).
     #[serde(default, skip_serializing_if = "is_false")]
     pub foreign: bool,
     /// Extended attributes, in the text form of an object's metadata ([`crate::xattr::text`]).
@@ -146,7 +147,7 @@ pub struct DumpPage {
     /// The cluster's id, as text.
     pub cluster: String,
     /// When the dump began.
-    pub taken: Time,
+    pub started_at: Time,
     /// Number of inodes.
     pub inodes: u64,
     /// The records of this page. A directory comes before its entries.

@@ -33,7 +33,7 @@ pub const SHORT_LIVED_PUT_S: u64 = 40;
 pub const SHORT_LIVED_PUT_BYTES_MAX: u64 = 1 << 20;
 /// A short-lived PUT takes effect within this many ms, or never: [`SHORT_LIVED_PUT_S`], plus 10 s
 /// for S3's work on a request that it has accepted.
-pub const SHORT_LIVED_PUT_LANDS_MS: u64 = (SHORT_LIVED_PUT_S + 10) * 1_000;
+pub const SHORT_LIVED_PUT_EFFECT_DELAY_MAX_MS: u64 = (SHORT_LIVED_PUT_S + 10) * 1_000;
 
 /// The combined replies of all primaries that sealed an inode.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -107,11 +107,11 @@ pub struct StorePlan {
     pub link: Option<LinkVersion>,
     /// Whether the old object has headers or metadata from other programs, or is a directory marker
     /// with content. The new object keeps all of these (R76).
-    pub foreign: bool,
+    pub has_foreign_metadata: bool,
     /// Whether to use a multipart upload even for a small object. A plain PUT could produce the
     /// etag that an earlier, unanswered request has as its If-Match condition, and so let that
     /// request take effect (docs/change/PROTOCOL.md, R79).
-    pub in_parts: bool,
+    pub forces_multipart: bool,
     /// When the PUT's signature expires, in seconds since 1970 by S3's clock. `None`: the PUT is
     /// not short-lived.
     pub expires_s: Option<u64>,
@@ -140,10 +140,10 @@ impl StorePlan {
     /// Chooses how to execute the plan.
     pub fn upload_method(&self) -> UploadMethod {
         let size = self.attr.size;
-        if self.attr.kind == FileKind::Directory && self.foreign {
+        if self.attr.kind == FileKind::Directory && self.has_foreign_metadata {
             // Another program's marker may have content, which a copy keeps.
             UploadMethod::Copy
-        } else if self.in_parts {
+        } else if self.forces_multipart {
             UploadMethod::Multipart
         } else if !self.is_on_nodes() {
             UploadMethod::LeaderPut
@@ -202,7 +202,7 @@ pub enum AttemptResult {
     Missing,
     /// The key holds the object of an earlier request that the leader had given up, and that took
     /// effect late (R33).
-    LeftOver(LeftOver),
+    LateObject(LateObject),
     /// Even a lookup didn't show whether the request took effect. The key is looked up again later.
     Ambiguous,
     /// A delete happened (or the key was already absent).
@@ -227,7 +227,7 @@ impl AttemptResult {
 
 /// An object from an S3 request that the leader had given up, and that took effect late.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct LeftOver {
+pub struct LateObject {
     /// Nonce of the request.
     pub nonce: u128,
     /// The object's etag.
@@ -246,14 +246,14 @@ pub struct BaseChange {
     /// The etag of the expected object.
     pub etag: String,
     /// What the key holds instead of the expected object.
-    pub found: BaseFound,
+    pub found: BaseKeyContent,
 }
 
 /// What an S3 key holds in place of the object that a file expects there.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum BaseFound {
+pub enum BaseKeyContent {
     /// An object of one of our own requests, which took effect late.
-    LeftOver(LeftOver),
+    LateObject(LateObject),
     /// An object of another program.
     Foreign(ForeignObject),
     /// The key holds no object.
@@ -308,18 +308,18 @@ pub struct IngestAttrs {
     /// Modification time (from the metadata, else Last-Modified).
     pub mtime: crate::attr::Time,
     /// Symlink target, extended attributes and hard link tag, which few objects have.
-    pub more: More,
+    pub more: RareAttrs,
     /// Whether the attributes come from a HEAD. If false they come from a LIST, and a HEAD must
     /// complete them before a client sees them.
-    pub complete: bool,
+    pub is_from_head: bool,
     /// Whether the object has more metadata than Ebbtide writes for a file.
-    pub foreign: bool,
+    pub has_foreign_metadata: bool,
 }
 
 /// Attributes that few objects have. They share one field of [`IngestAttrs`] so that old log
 /// entries stay readable: in those, the field is an `Option` with only the target.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum More {
+pub enum RareAttrs {
     /// The object has no such attributes.
     None,
     /// Target of a symlink.
@@ -327,13 +327,13 @@ pub enum More {
     /// Extended attributes.
     Xattrs(Xattrs),
     /// More than one of the above, or the object is one of several names of a file.
-    Several(Box<Several>),
+    CombinedRareAttrs(Box<CombinedRareAttrs>),
 }
 
 /// The rare attributes of an object that has more than one of them, or is a hard link
-/// ([`More::Several`]).
+/// ([`RareAttrs::CombinedRareAttrs`]).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Several {
+pub struct CombinedRareAttrs {
     /// Target of a symlink.
     pub target: Option<Vec<u8>>,
     /// Extended attributes.
@@ -359,7 +359,7 @@ pub struct LinkVersion {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct LinkTag(pub [u8; 32]);
 
-impl More {
+impl RareAttrs {
     /// Picks the smallest variant that holds a symlink's `target`, the extended attributes, and the
     /// `link` tag of a hard-linked file.
     pub fn of(target: Option<Vec<u8>>, xattrs: Xattrs, link: Option<LinkTag>) -> Self {
@@ -367,7 +367,9 @@ impl More {
             (None, true, None) => Self::None,
             (None, false, None) => Self::Xattrs(xattrs),
             (Some(target), true, None) => Self::Target(target),
-            (target, _, link) => Self::Several(Box::new(Several { target, xattrs, link })),
+            (target, _, link) => {
+                Self::CombinedRareAttrs(Box::new(CombinedRareAttrs { target, xattrs, link }))
+            }
         }
     }
 
@@ -375,7 +377,7 @@ impl More {
     pub fn target(&self) -> Option<&[u8]> {
         match self {
             Self::Target(target) => Some(target),
-            Self::Several(several) => several.target.as_deref(),
+            Self::CombinedRareAttrs(several) => several.target.as_deref(),
             Self::None | Self::Xattrs(_) => None,
         }
     }
@@ -384,7 +386,7 @@ impl More {
     pub fn xattrs(&self) -> &[(Vec<u8>, Vec<u8>)] {
         match self {
             Self::Xattrs(xattrs) => xattrs,
-            Self::Several(several) => &several.xattrs,
+            Self::CombinedRareAttrs(several) => &several.xattrs,
             Self::None | Self::Target(_) => &[],
         }
     }
@@ -392,7 +394,7 @@ impl More {
     /// Identifies the file, if the object is one of its hard links.
     pub fn link(&self) -> Option<LinkTag> {
         match self {
-            Self::Several(several) => several.link,
+            Self::CombinedRareAttrs(several) => several.link,
             Self::None | Self::Target(_) | Self::Xattrs(_) => None,
         }
     }
@@ -425,7 +427,7 @@ pub struct IngestObject {
 
 impl IngestObject {
     /// Returns the placeholder for a directory that was found at `key` and has no marker object.
-    pub fn none_at(key: String) -> Self {
+    pub fn without_marker(key: String) -> Self {
         Self { key, etag: String::new(), size: 0 }
     }
 }
@@ -433,7 +435,7 @@ impl IngestObject {
 /// A message from the metadata leader to the primaries of an inode. The state machine keeps it in a
 /// queue until all these primaries have acknowledged it.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Notice {
+pub enum PrimaryNotice {
     /// A flush was committed, so the primaries may mark the flushed data clean.
     FlushDone {
         /// The inode.
@@ -496,7 +498,7 @@ pub enum Notice {
     },
 }
 
-impl Notice {
+impl PrimaryNotice {
     /// Returns the inode whose primaries get this message.
     pub const fn inode(&self) -> InodeId {
         match self {
@@ -526,8 +528,8 @@ pub enum KeyWorkKind {
     /// Delete the object.
     Delete,
     /// Looks the key up a last time, after all requests that the leader gave up have expired. The
-    /// worker begins with `FinalCheckBegin`, and reports `LeftOver` if such a request took effect,
-    /// `Failed` if the lookup failed, and else `Deleted`.
+    /// worker begins with `FinalCheckBegin`, and reports `LateObject` if such a request took
+    /// effect, `Failed` if the lookup failed, and else `Deleted`.
     FinalCheck,
     /// Finds out whether a request took effect after its reply was lost or the leader died. The
     /// worker sends a HEAD, compares the object's nonce, and reports the result.
@@ -542,7 +544,7 @@ pub enum KeyWorkKind {
         length: u64,
         /// The kind of S3 request that wrote the object. `None`: the request was a delete.
         method: Option<UploadMethod>,
-        /// For how many more ms S3 may apply the request, as last logged ([`Doubt::valid_ms`]).
+        /// For how many more ms S3 may apply the request, as last logged ([`LostReply::valid_ms`]).
         /// `None`: no lost reply was logged yet.
         valid_ms: Option<u64>,
     },
@@ -550,7 +552,7 @@ pub enum KeyWorkKind {
 
 /// An S3 mutation whose reply was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Doubt {
+pub struct LostReply {
     /// The nonce that identifies the request.
     pub nonce: u128,
     /// For how many more ms S3 may apply the request: the remaining validity of its signature.
@@ -560,7 +562,7 @@ pub struct Doubt {
 /// A change that another program made to a file's object in S3, and that the namespace should take
 /// over.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Adopt {
+pub struct OutsideChange {
     /// The inode.
     pub inode: InodeId,
     /// Lineage of the inode when the leader checked the bucket. If the lineage has changed since,

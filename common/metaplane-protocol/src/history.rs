@@ -4,11 +4,11 @@
 //! The leader keeps it in memory, for the page and for `ebb top`. Samples have running totals, so
 //! old ones are thinned out without a loss of bytes or requests.
 
-use crate::admin::Totals;
+use crate::admin::RequestTotals;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Time between two samples of the cluster's load, in ms.
-pub const SAMPLE_MS: u64 = 2_000;
+pub const SAMPLE_INTERVAL_MS: u64 = 2_000;
 /// Maximum age of the load samples and sizing decisions that are kept, in ms.
 pub const RETENTION_MS: u64 = 3_600_000;
 /// Age in ms from which samples are merged, to one per [`MERGED_SAMPLE_INTERVAL_MS`].
@@ -33,7 +33,7 @@ pub struct Sample {
     /// Whether an S3 request failed since the previous sample.
     pub s3_failing: bool,
     /// Cumulative request counters. They restart at 0 with each new leader.
-    pub totals: Totals,
+    pub totals: RequestTotals,
 }
 
 /// A change of the wanted number of data nodes.
@@ -65,7 +65,7 @@ pub struct History {
 impl History {
     /// Adds a sample. Drops samples and decisions older than an hour, and merges samples older than
     /// five minutes.
-    pub fn sample(&mut self, sample: Sample) {
+    pub fn record_sample(&mut self, sample: Sample) {
         let age = |at_ms: u64| sample.at_ms.saturating_sub(at_ms);
         self.decisions.retain(|decision| age(decision.at_ms) <= RETENTION_MS);
         self.samples.retain(|old| old.at_ms < sample.at_ms && age(old.at_ms) <= RETENTION_MS);
@@ -86,7 +86,7 @@ impl History {
 
     /// Adds a sizing decision. Ignores a decision that leaves the number of nodes unchanged, and a
     /// dry run with the same result as the previous dry run.
-    pub fn decide(&mut self, mut decision: Decision) {
+    pub fn record_decision(&mut self, mut decision: Decision) {
         let repeats = |last: &Decision| last.dry_run && decision.dry_run && last.to == decision.to;
         if decision.from == decision.to || self.decisions.last().is_some_and(repeats) {
             return;
@@ -98,7 +98,7 @@ impl History {
 
     /// Returns how much the counter that `total` selects has grown from the first sample to the
     /// last.
-    pub fn growth(&self, total: impl Fn(&Totals) -> u64) -> u64 {
+    pub fn growth(&self, total: impl Fn(&RequestTotals) -> u64) -> u64 {
         let pairs = self.samples.iter().zip(self.samples.iter().skip(1));
         pairs.map(|(a, b)| total(&b.totals).saturating_sub(total(&a.totals))).sum()
     }
@@ -115,12 +115,13 @@ mod tests {
     #[test]
     fn an_hour_is_kept_with_all_its_bytes_and_its_peak() {
         let mut history = History::default();
-        history.decide(decision(0, 2, false));
-        for step in 0..2 * RETENTION_MS / SAMPLE_MS {
-            let totals = Totals { read_bytes: step * SAMPLE_MS, ..Totals::default() };
+        history.record_decision(decision(0, 2, false));
+        for step in 0..2 * RETENTION_MS / SAMPLE_INTERVAL_MS {
+            let totals =
+                RequestTotals { read_bytes: step * SAMPLE_INTERVAL_MS, ..RequestTotals::default() };
             let dirty_bytes = u64::from(step == 2_002);
-            history.sample(Sample {
-                at_ms: step * SAMPLE_MS,
+            history.record_sample(Sample {
+                at_ms: step * SAMPLE_INTERVAL_MS,
                 dirty_bytes,
                 totals,
                 ..Sample::default()
@@ -142,10 +143,10 @@ mod tests {
     fn decisions_are_bounded_and_a_dry_run_is_not_repeated() {
         let mut history = History::default();
         for to in [1, 3, 3, 3, 4] {
-            history.decide(decision(0, to, true));
+            history.record_decision(decision(0, to, true));
         }
         assert_eq!(history.decisions.iter().map(|d| d.to).collect::<Vec<_>>(), [3, 4]);
-        (0..999).for_each(|at_ms| history.decide(decision(at_ms, 2, false)));
+        (0..999).for_each(|at_ms| history.record_decision(decision(at_ms, 2, false)));
         assert_eq!(history.decisions.len(), DECISIONS_MAX);
         assert!(history.decisions.iter().all(|d| d.reason.len() == REASON_CHARS_MAX));
     }

@@ -3,7 +3,7 @@
 
 use crate::check::Repair;
 use crate::dump::{LoadStep, Object, Record};
-use crate::lease::{Changed, Lease, Watch, WatchReply};
+use crate::lease::{CacheUpdate, Lease, Watch, WatchReply};
 use crate::lock::{Lock, LockMode};
 use crate::*;
 use ebb_dataplane_protocol::hostile::{Decoder, archive};
@@ -48,7 +48,7 @@ fn publish() -> Op {
             object: None,
             commit: op::CommitWrite {
                 inode: InodeId(2),
-                ends: vec![(Generation(1), 4096)],
+                end_offsets: vec![(Generation(1), 4096)],
                 mtime: Some(Time(5)),
                 set: attr::SetAttr::default(),
             },
@@ -59,18 +59,20 @@ fn publish() -> Op {
 fn batch() -> Op {
     let (name, inline_data) =
         (b"name".to_vec(), ebb_dataplane_protocol::InlineData(b"bytes".to_vec()));
-    let (kind, stat) = (attr::FileKind::File, batch::Stat::default());
-    let act = batch::Act::Make { name, at: Time(5), kind, stat, inline_data: Some(inline_data) };
+    let (kind, stat) = (attr::FileKind::File, batch::DelegatedAttrs::default());
+    let act =
+        batch::ChangeKind::Make { name, at: Time(5), kind, stat, inline_data: Some(inline_data) };
     let made = batch::Change { dir: InodeId(2), inode: InodeId(7), act };
     let changes = vec![made, batch::Change::returns_early(InodeId(2), vec![InodeId(3)])];
-    let wanted = batch::Wanted { dirs: vec![InodeId(3)], is_deep: true, names_max: 9 };
-    Op::Batch(batch::Batch { number: 8, changes, wanted, ..Default::default() })
+    let wanted_delegations =
+        batch::WantedDelegations { dirs: vec![InodeId(3)], includes_subdirs: true, names_max: 9 };
+    Op::Batch(batch::Batch { number: 8, changes, wanted_delegations, ..Default::default() })
 }
 
 fn commit() -> Op {
     Op::Commit(op::CommitWrite {
         inode: InodeId(2),
-        ends: vec![(Generation(1), 4096), (Generation(2), 9)],
+        end_offsets: vec![(Generation(1), 4096), (Generation(2), 9)],
         mtime: Some(Time(5)),
         set: attr::SetAttr::default(),
     })
@@ -111,7 +113,7 @@ fn requests() -> Vec<Vec<u8>> {
         sequence: Sequence(2),
         answered_below: Sequence(2),
         op,
-        dropped: vec![(InodeId(3), 9)],
+        dropped_from_cache: vec![(InodeId(3), 9)],
         recall_exempt: vec![(InodeId(4), 8)],
     };
     let open = SessionCall::Open { client: 7, label: "host".into() };
@@ -121,7 +123,11 @@ fn requests() -> Vec<Vec<u8>> {
         mutate(commit()),
         mutate(publish()),
         mutate(batch()),
-        mutate(Op::Reserve { purpose: crate::job::Purpose::Job, shard: 1, dir: InodeId(2) }),
+        mutate(Op::CreateTmpfile {
+            purpose: crate::job::TmpfilePurpose::Job,
+            shard: 1,
+            dir: InodeId(2),
+        }),
         mutate(Op::Lock {
             inode: InodeId(2),
             file: 7,
@@ -137,11 +143,11 @@ fn requests() -> Vec<Vec<u8>> {
             SessionId(1),
             Watch {
                 epoch: 1,
-                call: 2,
-                forgotten: 3,
+                call_number: 2,
+                last_completed_recall: 3,
                 grace_ms: 7,
-                returned: vec![(InodeId(4), 5)],
-                settled: 6,
+                returned_open_leases: vec![(InodeId(4), 5)],
+                open_leases_epoch: 6,
             },
         )),
         Request::Admin(AdminCall::Repair(vec![
@@ -164,10 +170,17 @@ fn responses() -> Vec<Vec<u8>> {
         shards: 2,
         pass: (Default::default(), [1; 32]),
     };
-    let recalled = vec![InodeId(4), InodeId(5)];
-    let wanted = vec![(InodeId(8), 9)];
-    let names = vec![InodeId(6)];
-    let watch_reply = WatchReply { epoch: 1, lease_ms: 1_000, recalled, through: 7, wanted, names };
+    let recalled_inodes = vec![InodeId(4), InodeId(5)];
+    let recalled_open_leases = vec![(InodeId(8), 9)];
+    let recalled_delegations = vec![InodeId(6)];
+    let watch_reply = WatchReply {
+        epoch: 1,
+        lease_ms: 1_000,
+        recalled_inodes,
+        last_recall_number: 7,
+        recalled_open_leases,
+        recalled_delegations,
+    };
     let link = QueryReply::Link(b"target".to_vec());
     let xattrs = QueryReply::Xattrs(vec![(b"user.a".to_vec(), b"value".to_vec())]);
     [
@@ -178,7 +191,7 @@ fn responses() -> Vec<Vec<u8>> {
         Response::Op(Err(FsError::NotFound)),
         Response::Leased(
             OpReply::Done,
-            Box::new(Changed {
+            Box::new(CacheUpdate {
                 lease: Lease { epoch: 1, number: 2 },
                 attrs: Vec::new(),
                 entry: None,

@@ -6,28 +6,28 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// The name in the root directory that Ebbtide reserves for itself. Lookups find it, and listings
 /// don't show it.
-pub const RESERVED: &[u8] = b".ebb";
-/// The name below [`RESERVED`] of the directory with all live jobs.
-pub const JOBS: &[u8] = b"jobs";
+pub const RESERVED_DIR_NAME: &[u8] = b".ebb";
+/// The name below [`RESERVED_DIR_NAME`] of the directory with all live jobs.
+pub const JOBS_DIR_NAME: &[u8] = b"jobs";
 /// The S3 key prefix under which files of jobs are stored when data nodes can't keep them. The
 /// cluster's incarnation and a slash follow.
-pub const SPILLED: &str = ".ebb/jobs/";
+pub const SPILL_KEY_PREFIX: &str = ".ebb/jobs/";
 /// Maximum number of jobs, including those whose files are being removed.
 pub const JOBS_MAX: usize = 1_024;
 /// Time in ms from the end of an unreachable node's lease until the job files on that node are
 /// given up. With the lease, that makes 10 s of silence.
-pub const CUT_OFF_WAIT_MS: u64 = 6_500;
+pub const UNREACHABLE_NODE_WAIT_MS: u64 = 6_500;
 /// Maximum length of a job's label in bytes. A label has letters, digits, `.`, `_` and `-`.
 pub const LABEL_BYTES_MAX: usize = 64;
 /// The prefix of the label of a job that backs a Kubernetes pod's inline volume.
-pub const POD_LABEL: &str = "pod.";
+pub const POD_LABEL_PREFIX: &str = "pod.";
 /// Maximum time for which a job lives without its holder, in ms: 30 days.
 pub const HOLD_MS_MAX: u64 = 30 * 24 * 3_600 * 1_000;
 
 /// The kind of directory that a tmpfile is meant for. The limits and placement of jobs apply to the
 /// file even before it has a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Purpose {
+pub enum TmpfilePurpose {
     /// A directory outside of jobs.
     Bucket,
     /// A directory of a job.
@@ -36,7 +36,7 @@ pub enum Purpose {
     JobInMemory,
 }
 
-impl Purpose {
+impl TmpfilePurpose {
     /// Returns the kind of directory that `dir` is, for the files created in it.
     pub fn of(dir: &Attr) -> Self {
         match (dir.in_job, dir.inode.pool()) {
@@ -85,7 +85,7 @@ pub struct JobInfo {
     /// The job's expected needs, as its creator gave them.
     pub hints: JobHints,
     /// The storage that the job has used so far, for the bill.
-    pub used: crate::bill::Used,
+    pub used: crate::bill::UsageByteMs,
     /// The peak total size of the job's files, in bytes.
     pub peak_bytes: u64,
     /// The job has ended, and its files are being removed.

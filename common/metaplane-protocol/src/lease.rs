@@ -4,10 +4,10 @@
 //! A client answers from its cache (`client/src/lease`) without a request, and never with old data.
 //! The leader (`metaplane/voter/src/leases`) notes the data that each client got, and recalls it
 //! when a command changes it. No reply shows the change before every client has removed the old
-//! data, or can't use it any longer: a client's cache expires [`LEASE`] after its last answered
-//! [`Watch`] call. After Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism for
-//! distributed file cache consistency" (1989), with the callbacks of AFS: leases are per client,
-//! callbacks per inode.
+//! data, or can't use it any longer: a client's cache expires [`CACHE_LEASE_DURATION`] after its
+//! last answered [`Watch`] call. After Gray and Cheriton, "Leases: an efficient fault-tolerant
+//! mechanism for distributed file cache consistency" (1989), with the callbacks of AFS: leases are
+//! per client, callbacks per inode.
 
 use crate::attr::Attr;
 use ebb_dataplane_protocol::InodeId;
@@ -17,21 +17,21 @@ use std::time::Duration;
 /// How long a client's cache is valid after the client's last [`Watch`] call. If a client
 /// disappears, other clients wait at most this long, once. A new leader waits equally long before
 /// it serves.
-pub const LEASE: Duration = Duration::from_millis(1_000);
+pub const CACHE_LEASE_DURATION: Duration = Duration::from_millis(1_000);
 /// How much a client's clock may fall behind the leader's within a lease.
-pub const DRIFT: Duration = Duration::from_millis(50);
+pub const CLOCK_DRIFT_MAX: Duration = Duration::from_millis(50);
 /// How long a leader delays its reply to a [`Watch`] call while it has nothing to report.
-pub const HOLD: Duration = Duration::from_millis(300);
+pub const WATCH_REPLY_DELAY_MAX: Duration = Duration::from_millis(300);
 /// The longest time for which a client's kernel may use names and attributes that the client has
 /// given up (R171). Changes of other clients wait for the end of this grace period.
 pub const GRACE_MAX: Duration = Duration::from_millis(60);
 /// Maximum number of recalled inodes in one reply to a [`Watch`] call.
-pub const RECALLS_MAX: usize = 1_000;
+pub const RECALLS_PER_REPLY_MAX: usize = 1_000;
 
 /// Maximum number of open leases of one session.
 pub const OPEN_LEASES_PER_SESSION_MAX: usize = 65_536;
 /// Maximum number of open leases that a client returns in one [`Watch`] call.
-pub const RETURNED_MAX: usize = 8_192;
+pub const RETURNED_LEASES_MAX: usize = 8_192;
 
 /// The bit position of the metadata shard's number within cache epochs and lease numbers. A client
 /// needs that number because its cache has data from several shards.
@@ -47,7 +47,7 @@ pub fn shard_of(number: u64) -> u8 {
 
 /// Maximum number of inodes in each of the lists `dropped` and `kept` of a
 /// [`crate::Request::Mutate`].
-pub const DROPPED_MAX: usize = crate::batch::CHANGES_MAX;
+pub const DROPPED_INODES_MAX: usize = crate::batch::CHANGES_PER_BATCH_MAX;
 
 /// Permission to keep the contents of a reply in a cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -60,7 +60,7 @@ pub struct Lease {
 
 /// The data that comes with an operation's reply so that the client can update its cache.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Changed {
+pub struct CacheUpdate {
     /// The lease under which the client may cache `attrs` and `entry`.
     pub lease: Lease,
     /// Attributes of the directories in which the operation changed names, and of the inode that it
@@ -78,18 +78,18 @@ pub struct Watch {
     pub epoch: u64,
     /// The number of this call in the session, from 1, by which the leader recognises late calls.
     /// 0: the client has no cache.
-    pub call: u64,
+    pub call_number: u64,
     /// Number of the last recall that the client has carried out.
-    pub forgotten: u64,
+    pub last_completed_recall: u64,
     /// How long the client's kernel may still use names in the recalled directories; ms, at most
     /// [`GRACE_MAX`]. Must be 0 in a call without an epoch.
     pub grace_ms: u32,
     /// Files whose open leases are returned, up to and including the given number; at
-    /// most [`RETURNED_MAX`].
-    pub returned: Vec<(InodeId, u64)>,
+    /// most [`RETURNED_LEASES_MAX`].
+    pub returned_open_leases: Vec<(InodeId, u64)>,
     /// The cache epoch in which all open leases that the client still uses were granted. 0: not
     /// known.
-    pub settled: u64,
+    pub open_leases_epoch: u64,
 }
 
 /// The answer to [`Watch`].
@@ -102,13 +102,13 @@ pub struct WatchReply {
     pub lease_ms: u32,
     /// Inodes that the client must remove from its cache. For a directory that includes the
     /// entries.
-    pub recalled: Vec<InodeId>,
+    pub recalled_inodes: Vec<InodeId>,
     /// The number of the last recall in this reply. The client's next call reports it as
-    /// [`Watch::forgotten`].
-    pub through: u64,
+    /// [`Watch::last_completed_recall`].
+    pub last_recall_number: u64,
     /// Recalled open leases: the files to return, each with the number of its lease.
-    pub wanted: Vec<(InodeId, u64)>,
+    pub recalled_open_leases: Vec<(InodeId, u64)>,
     /// The directories whose delegations the session has to return (docs/change/PROTOCOL.md, R49).
-    /// [`crate::batch::ALL`] means all.
-    pub names: Vec<InodeId>,
+    /// [`crate::batch::ALL_DELEGATIONS`] means all.
+    pub recalled_delegations: Vec<InodeId>,
 }

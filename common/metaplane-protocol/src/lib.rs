@@ -71,10 +71,10 @@ pub enum Request {
         /// The operation.
         op: Op,
         /// Inodes that the client removed from its cache before this operation, each with the
-        /// number of its lease ([`lease`]); at most [`lease::DROPPED_MAX`].
-        dropped: Vec<(InodeId, u64)>,
+        /// number of its lease ([`lease`]); at most [`lease::DROPPED_INODES_MAX`].
+        dropped_from_cache: Vec<(InodeId, u64)>,
         /// Inodes that stay in the client's cache, and that the operation needn't recall from this
-        /// client. Each comes with the client's cache epoch; at most [`lease::DROPPED_MAX`].
+        /// client. Each comes with the client's cache epoch; at most [`lease::DROPPED_INODES_MAX`].
         recall_exempt: Vec<(InodeId, u64)>,
     },
     /// A linearizable read.
@@ -101,7 +101,7 @@ pub enum Response {
     /// Answers `Mutate`.
     Op(FsResult<OpReply>),
     /// Answers a successful `Mutate`, with data and a lease for the client's cache.
-    Leased(OpReply, Box<lease::Changed>),
+    Leased(OpReply, Box<lease::CacheUpdate>),
     /// Answers `Query`.
     Query(FsResult<QueryReply>),
     /// Answers `Session`.
@@ -143,8 +143,8 @@ pub enum SessionCall {
     /// refused.
     Close(SessionId),
     /// Says what the client removed from its cache, and asks what to remove next ([`lease`]). The
-    /// reply may take up to [`lease::HOLD`]. It renews the session, and must come well within
-    /// `ttl_ms`.
+    /// reply may take up to [`lease::WATCH_REPLY_DELAY_MAX`]. It renews the session, and must come
+    /// well within `ttl_ms`.
     Watch(SessionId, lease::Watch),
 }
 

@@ -3,7 +3,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The text of an `Again` error when a lock request has to wait for another owner's lock.
-pub const LOCKED: &str = "locked";
+pub const LOCKED_REASON: &str = "locked";
 
 /// Kind of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -34,15 +34,15 @@ pub struct Lock {
 
 /// The reserved lock owner for append locks, which give one session the sole right to append to a
 /// file ([`crate::op::Op::Append`]). Append locks conflict only with each other.
-pub const END_OWNER: u64 = u64::MAX;
+pub const APPEND_LOCK_OWNER: u64 = u64::MAX;
 
 /// The open file number of an append lock. It names no open file, because an append lock belongs to
 /// the whole session.
-pub const NO_FILE: u64 = 0;
+pub const APPEND_LOCK_FILE: u64 = 0;
 
 /// Builds the request that takes a file's append lock for a session, or releases that lock.
 pub const fn end(mode: LockMode) -> Lock {
-    Lock { owner: END_OWNER, start: 0, end: u64::MAX, mode, pid: 0 }
+    Lock { owner: APPEND_LOCK_OWNER, start: 0, end: u64::MAX, mode, pid: 0 }
 }
 
 /// A conflicting lock.

@@ -19,7 +19,7 @@ pub enum NodeCall {
         /// The node id that is recorded in the store; `None` for a new store. The call fails with
         /// `NotPermitted` if the cluster map disagrees, and with `Stale` if the node was removed
         /// and the cluster needs nothing from the store.
-        known_as: Option<NodeId>,
+        stored_node_id: Option<NodeId>,
         /// The name that the deployment platform gave the node. The name stays when the node's
         /// store or address changes.
         name: String,
@@ -57,7 +57,7 @@ pub enum NodeCall {
         /// A counter that grows while the node's uploads to S3 make progress.
         upload_steps: u64,
         /// The node's wall-clock time.
-        day: Time,
+        wall_clock: Time,
         /// The version of the list of live sessions ([`LiveSessions`]) that the node has, if any.
         sessions: Option<u64>,
     },
@@ -85,7 +85,7 @@ pub enum NodeReply {
         map: Option<ClusterMap>,
         /// Whether the node's process must stop, because a newer process replaced it or the node
         /// was removed.
-        stop: bool,
+        must_stop: bool,
         /// The live sessions of clients with tokens. `None` if the node already has the current
         /// list.
         sessions: Option<LiveSessions>,

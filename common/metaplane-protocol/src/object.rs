@@ -1,8 +1,8 @@
 //! What S3 clients see of a file besides its bytes: its etag and its headers
 //! (docs/change/PROTOCOL-GATEWAY.md, R128).
 //!
-//! The headers are one extended attribute, [`HEADERS`]. Its value is names and values in turn, with
-//! `|` between them; within them `~0` stands for `~`, and `~1` for `|`.
+//! The headers are one extended attribute, [`HEADERS_XATTR`]. Its value is names and values in
+//! turn, with `|` between them; within them `~0` stands for `~`, and `~1` for `|`.
 
 use crate::attr::Time;
 use crate::xattr::Xattrs;
@@ -11,16 +11,18 @@ use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The extended attribute with a file's [`Headers`]. Mounts don't list it.
-pub const HEADERS: &[u8] = b"trusted.ebb.s3";
-/// The header that records the etag of the content that the [`OF_BYTES`] headers describe.
+pub const HEADERS_XATTR: &[u8] = b"trusted.ebb.s3";
+/// The header that records the etag of the content that the [`CONTENT_BOUND_HEADERS`] headers
+/// describe.
 const CONTENT_ETAG_HEADER: &str = "ebb-of";
 /// The name of the stored header with the checksum that an S3 client sent with its upload.
-pub const CHECKSUM: &str = "ebb-sum";
+pub const CHECKSUM_HEADER: &str = "ebb-sum";
 /// Header with the sizes and checksums of an upload's parts.
-pub const PARTS: &str = "ebb-parts";
+pub const PARTS_HEADER: &str = "ebb-parts";
 /// The headers that describe an object's content or its modification, from Ebbtide and from other
 /// tools. They are dropped when the content changes.
-pub const OF_BYTES: [&str; 5] = [CHECKSUM, PARTS, "md5chksum", "mtime", "s3cmd-attrs"];
+pub const CONTENT_BOUND_HEADERS: [&str; 5] =
+    [CHECKSUM_HEADER, PARTS_HEADER, "md5chksum", "mtime", "s3cmd-attrs"];
 /// The standard HTTP headers that are stored with an object. In [`Headers`] their names have a
 /// leading colon.
 pub const STORED_HTTP_HEADERS: [&str; 6] = [
@@ -91,7 +93,7 @@ impl Headers {
     /// Reads the headers from a file's extended attributes. Omits headers that describe other
     /// content than the content with this etag.
     pub fn of(xattrs: &Xattrs, etag: Etag) -> Self {
-        let record = xattrs.iter().find(|(name, _)| name == HEADERS);
+        let record = xattrs.iter().find(|(name, _)| name == HEADERS_XATTR);
         let text = record.and_then(|(_, value)| str::from_utf8(value).ok()).unwrap_or_default();
         let mut fields = text.split('|').map(|field| field.replace("~1", "|").replace("~0", "~"));
         let mut headers = BTreeMap::new();
@@ -99,15 +101,18 @@ impl Headers {
             headers.insert(name, value);
         }
         if headers.remove(CONTENT_ETAG_HEADER).is_none_or(|of| of != etag.to_string()) {
-            headers.retain(|name, _| !OF_BYTES.contains(&name.as_str()));
+            headers.retain(|name, _| !CONTENT_BOUND_HEADERS.contains(&name.as_str()));
         }
         Self(headers)
     }
 
-    /// Encodes the headers as the value of the extended attribute [`HEADERS`], for the content with
-    /// this etag. `None`: there are no headers.
+    /// Encodes the headers as the value of the extended attribute [`HEADERS_XATTR`], for the
+    /// content with this etag. `None`: there are no headers.
     pub fn record(&self, etag: Etag) -> Option<Vec<u8>> {
-        let of = OF_BYTES.iter().any(|name| self.0.contains_key(*name)).then(|| etag.to_string());
+        let of = CONTENT_BOUND_HEADERS
+            .iter()
+            .any(|name| self.0.contains_key(*name))
+            .then(|| etag.to_string());
         let fields = self.0.iter().flat_map(|(name, value)| [name.as_str(), value]);
         let fields = fields.chain(of.iter().flat_map(|of| [CONTENT_ETAG_HEADER, of]));
         let fields: Vec<_> = fields.map(|f| f.replace('~', "~0").replace('|', "~1")).collect();
@@ -126,7 +131,7 @@ pub struct NewObject {
 
 /// What [`Op::Delete`](crate::Op::Delete) removes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Deleted {
+pub enum DeleteTarget {
     /// Any inode but a directory. If an etag is given and the file has a different etag, the delete
     /// fails with `Exists`.
     File(Option<Etag>),
@@ -158,7 +163,7 @@ mod tests {
         let pairs = [("a|", "~1|~"), ("empty", ""), ("mtime", "5"), (":expires", "0")];
         let mut headers = Headers(pairs.map(|(n, v)| (n.to_owned(), v.to_owned())).into());
         let etag = Etag::default();
-        let xattrs = vec![(HEADERS.to_vec(), headers.record(etag).expect("not empty"))];
+        let xattrs = vec![(HEADERS_XATTR.to_vec(), headers.record(etag).expect("not empty"))];
         assert_eq!(Headers::of(&xattrs, etag), headers);
         headers.0.remove("mtime");
         assert_eq!(Headers::of(&xattrs, etag.next(InodeId(2), Time(0))), headers);

@@ -1,10 +1,10 @@
 //! Operations of a client that change the namespace. Each is one log entry, atomic, exactly once.
 
 use crate::attr::{Attr, FileKind, SetAttr, Time};
-use crate::batch::{Batch, Batched};
-use crate::job::{JobHints, JobInfo, Purpose};
+use crate::batch::{Batch, BatchReply};
+use crate::job::{JobHints, JobInfo, TmpfilePurpose};
 use crate::lock::Lock;
-use crate::object::{Deleted, NewObject};
+use crate::object::{DeleteTarget, NewObject};
 use crate::xattr::XattrMode;
 use ebb_dataplane_protocol::{Generation, HandleId, InlineData, InodeId, Lineage, SignedGrant};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -119,9 +119,9 @@ pub enum Op {
         /// A combination of [`RENAME_NOREPLACE`] and [`RENAME_EXCHANGE`].
         flags: u32,
     },
-    /// Closes up to [`RELEASES_MAX`] handles that have no writes to commit. No caller waits for a
-    /// release, so many handles can share one log entry. Unknown handles were closed before, and
-    /// are ignored. Reply [`OpReply::Done`].
+    /// Closes up to [`HANDLES_PER_RELEASE_MAX`] handles that have no writes to commit. No caller
+    /// waits for a release, so many handles can share one log entry. Unknown handles were closed
+    /// before, and are ignored. Reply [`OpReply::Done`].
     Release {
         /// The handles to close.
         handles: Vec<HandleId>,
@@ -129,9 +129,9 @@ pub enum Op {
     /// Creates a tmpfile, as O_TMPFILE does. The file is open for writing, and so already dirty
     /// (I2). It is deleted with its last handle, unless [`Op::Publish`] or [`Op::Link`] gives it a
     /// name. Reply [`OpReply::Opened`].
-    Reserve {
+    CreateTmpfile {
         /// Whether the file is meant for a job's directory.
-        purpose: Purpose,
+        purpose: TmpfilePurpose,
         /// The metadata shard that is asked first. A file gets its name in the shard that made it.
         shard: u8,
         /// The directory that the file is for. The file belongs to the directory's volume, and gets
@@ -157,7 +157,7 @@ pub enum Op {
         wait: bool,
     },
     /// Gives a file or a symbolic link another name, at most [`LINKS_MAX`](crate::attr::LINKS_MAX)
-    /// in all. A file of [`Op::Reserve`] gets its first name. Reply [`OpReply::Attr`].
+    /// in all. A file of [`Op::CreateTmpfile`] gets its first name. Reply [`OpReply::Attr`].
     Link {
         /// The file.
         inode: InodeId,
@@ -241,7 +241,7 @@ pub enum Op {
     /// Creates a directory like [`Op::Mkdir`], but without a marker object in S3
     /// (docs/change/PROTOCOL-GATEWAY.md,
     /// R127).
-    Imply {
+    MkdirWithoutMarker {
         /// The directory.
         parent: InodeId,
         /// The name in the directory.
@@ -261,7 +261,7 @@ pub enum Op {
         /// The name in the directory.
         name: Name,
         /// The kind of inode that the name must refer to.
-        what: Deleted,
+        what: DeleteTarget,
     },
     /// Cancels the operation with the same sequence number (docs/change/PROTOCOL.md, R131). If this
     /// metadata shard has already decided that operation, the reply is the operation's. Otherwise
@@ -321,7 +321,7 @@ pub enum Source {
     /// The bytes are in the request, as inline data (R142). Fails with `TooLarge` above
     /// [`InlineData::BYTES_MAX`], or if the table of inline data is full.
     InlineData(InlineData),
-    /// The bytes are on data nodes, in a tmpfile that [`Op::Reserve`] created.
+    /// The bytes are on data nodes, in a tmpfile that [`Op::CreateTmpfile`] created.
     Reserved {
         /// A handle of the tmpfile.
         handle: HandleId,
@@ -346,7 +346,7 @@ impl Op {
 }
 
 /// Maximum number of handles in one [`Op::Release`].
-pub const RELEASES_MAX: usize = 256;
+pub const HANDLES_PER_RELEASE_MAX: usize = 256;
 
 /// A client's report of its writes to a file (PROTOCOL §4). The file grows to the highest end
 /// offset, after later truncates have clipped each offset. So a close never regrows a file that
@@ -357,7 +357,7 @@ pub struct CommitWrite {
     pub inode: InodeId,
     /// For each generation in which the client wrote, the highest end offset of its acknowledged
     /// writes.
-    pub ends: Vec<(Generation, u64)>,
+    pub end_offsets: Vec<(Generation, u64)>,
     /// Time of the last change. It becomes the ctime, and also the mtime unless `set` has one.
     pub mtime: Option<Time>,
     /// Attribute changes sent with this commit (never a size).
@@ -402,5 +402,5 @@ pub enum OpReply {
     /// fsync and close of the file with [`AdminCall::Store`](crate::AdminCall::Store).
     WriteThrough(Attr),
     /// The reply to [`Op::Batch`]: the batch is in the Raft log.
-    Batched(Box<Batched>),
+    Batched(Box<BatchReply>),
 }

@@ -1,6 +1,6 @@
 //! Which cores should have which placement groups.
 //!
-//! * Groups with one copy: [`spread`] gives each core its exact share, and moves as few groups as
+//! * Groups with one copy: [`assign_unreplicated_groups`] gives each core its exact share, and moves as few groups as
 //!   that takes. The fullest core decides when the cluster must grow, so an uneven spread costs
 //!   nodes.
 //! * Groups with several copies: [`members_of`] uses weighted rendezvous hashing. Its result
@@ -21,14 +21,17 @@ use std::collections::BTreeMap;
 ///
 /// In each pool, a core keeps its first groups up to its share. The other groups go to cores that
 /// have less than their share. The result stays the same while these moves are carried out.
-pub fn spread(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMap<PgId, CoreRef> {
+pub fn assign_unreplicated_groups(
+    map: &ClusterMap,
+    nodes: &[&NodeInfo],
+) -> BTreeMap<PgId, CoreRef> {
     let per_pool = usize::from(map.pg_count().per_pool().max(1));
     let groups: Vec<_> = map.groups().map(|(pg, entry)| (pg, entry.primary())).collect();
     let (memory, devices): (Vec<&NodeInfo>, Vec<_>) =
         nodes.iter().partition(|node| node.medium() == Medium::Memory);
     let mut placed = BTreeMap::new();
     for pool in groups.chunks(per_pool) {
-        let is_in_memory = !memory.is_empty() && map.is_for_memory(pool[0].0);
+        let is_in_memory = !memory.is_empty() && map.is_memory_group(pool[0].0);
         let shares = group_counts_per_core(per_pool, if is_in_memory { &memory } else { &devices });
         let (mut vacancies, mut surplus) = (shares.clone(), Vec::new());
         for &(pg, now) in pool {
@@ -161,9 +164,12 @@ mod tests {
         assert!((0.17..0.23).contains(&share), "got {share}, not a fifth");
     }
 
-    /// Carries out the moves of [`spread`] in a random order. Returns old and new core of each.
+    /// Carries out the moves of [`assign_unreplicated_groups`] in a random order. Returns old and
+    /// new core of each.
     fn settle(map: &mut ClusterMap, seed: u64) -> Vec<(Option<CoreRef>, CoreRef)> {
-        let wanted = |map: &ClusterMap| spread(map, &map.nodes.iter().collect::<Vec<_>>());
+        let wanted = |map: &ClusterMap| {
+            assign_unreplicated_groups(map, &map.nodes.iter().collect::<Vec<_>>())
+        };
         let goal = wanted(map);
         let mut order: Vec<_> = goal.iter().collect();
         order.sort_by_key(|(pg, _)| splitmix64(seed ^ u64::from(pg.0)));

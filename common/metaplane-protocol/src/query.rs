@@ -14,7 +14,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub const PAGE_ENTRIES_MAX: u32 = 1000;
 
 /// Maximum number of files that are prefetched with another file.
-pub const AHEAD_MAX: u32 = 64;
+pub const PREFETCH_FILES_MAX: u32 = 64;
 
 /// A linearizable read of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -26,9 +26,9 @@ pub enum Query {
         parent: InodeId,
         /// The name in the directory.
         name: Name,
-        /// How many following entries to prefetch, at most [`AHEAD_MAX`]. If not 0, the reply may
-        /// be a [`QueryReply::LeasedPage`] with the entry and some of those after it.
-        ahead: u32,
+        /// How many following entries to prefetch, at most [`PREFETCH_FILES_MAX`]. If not 0, the
+        /// reply may be a [`QueryReply::LeasedPage`] with the entry and some of those after it.
+        prefetch: u32,
     },
     /// Looks up a path from the root directory; doesn't follow symbolic links. Reply
     /// [`QueryReply::Attr`].
@@ -52,10 +52,10 @@ pub enum Query {
     ReadLink(InodeId),
     /// The parent of a directory (for `..`). Reply [`QueryReply::Attr`].
     Parent(InodeId),
-    /// The cluster map, if it is newer than `have`. Reply [`QueryReply::Map`].
+    /// The cluster map, if it is newer than `known_version`. Reply [`QueryReply::Map`].
     Map {
         /// The version of the cluster map that the caller already has.
-        have: MapVersion,
+        known_version: MapVersion,
         /// Whether to start data nodes, because the caller needs data of a placement group that has
         /// no member.
         wake: bool,
@@ -64,7 +64,7 @@ pub enum Query {
     StatFs,
     /// Makes the leader compare the file with S3 now. A client sends this after a data node found
     /// that the file's object was replaced (PROTOCOL §9, R35). Reply [`QueryReply::Attr`].
-    Compare(InodeId),
+    CompareWithS3(InodeId),
     /// Finds a lock on the file that conflicts with the given lock, as F_GETLK does. Reply
     /// [`QueryReply::Locked`].
     Locked(InodeId, Lock),
@@ -72,7 +72,7 @@ pub enum Query {
     /// locks may follow. For a moment, the leader doesn't refuse other clients because of this
     /// session's locks on the file (docs/change/PROTOCOL.md, R74). Reply [`QueryReply::Locked`]
     /// with `None`.
-    Closing(InodeId),
+    AnnounceClose(InodeId),
     /// Reads an inode's extended attributes. Reply [`QueryReply::Xattrs`].
     Xattrs(InodeId),
     /// Whether an inode is write-through (docs/change/PROTOCOL.md, R109). Reply
@@ -83,7 +83,7 @@ pub enum Query {
     /// leases on files that may be
     /// opened next. Only for sessions with a cache. Reply
     /// [`QueryReply::Fetched`].
-    Fetch(InodeId, Ahead),
+    Fetch(InodeId, Prefetch),
     /// Looks up a name and opens its file like [`Query::Fetch`]. The lease also covers the
     /// directory entry. If the file can't be opened under a lease, the reply is that of
     /// [`Query::Lookup`].
@@ -110,8 +110,8 @@ pub enum Query {
     /// if the token was revoked or has expired. Reply [`QueryReply::Rights`].
     Rights(Option<String>),
     /// Asks how many bytes of a file the data nodes hold. Starts no data node, and sends no request
-    /// to S3. Reply [`QueryReply::Held`].
-    Held(InodeId),
+    /// to S3. Reply [`QueryReply::BytesOnNodes`].
+    BytesOnNodes(InodeId),
     /// A page of the session's handles in one metadata shard, by inode and handle. Reply
     /// [`QueryReply::Handles`].
     Handles {
@@ -128,12 +128,12 @@ pub enum Query {
 
 /// What a [`Query::Fetch`] prefetches. The leader may send less.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Ahead {
+pub struct Prefetch {
     /// Files to get open leases on, and directories to list and descend into, depth first. Only the
-    /// first [`AHEAD_MAX`] count.
+    /// first [`PREFETCH_FILES_MAX`] count.
     pub next: Vec<InodeId>,
     /// Maximum number of files to prefetch, and also of directories to list. Capped at
-    /// [`AHEAD_MAX`].
+    /// [`PREFETCH_FILES_MAX`].
     pub files: u32,
 }
 
@@ -213,7 +213,7 @@ pub enum QueryReply {
     /// What a token allows.
     Rights(Rights),
     /// Attributes, and the bytes of the file that data nodes have. `None`: a node doesn't answer.
-    Held(Attr, Option<u64>),
+    BytesOnNodes(Attr, Option<u64>),
     /// A page of the session's handles. A page with fewer than [`PAGE_ENTRIES_MAX`] is the last
     /// page.
     Handles(Vec<OpenHandle>),
@@ -230,7 +230,7 @@ pub struct LeasedPage {
     pub lease: Lease,
     /// Whether the directory's files were compared with S3 so recently that an open needs no
     /// further check.
-    pub compared: bool,
+    pub is_checked_against_s3: bool,
 }
 
 /// A file with an open lease: the client may open it for reading without a handle.
@@ -252,7 +252,7 @@ pub struct Fetched {
     /// The file of the query.
     pub file: LeasedFile,
     /// Prefetched files, which the client may open next without a request.
-    pub ahead: Vec<LeasedFile>,
+    pub prefetch: Vec<LeasedFile>,
     /// Directories, each with all its entries; at most [`PAGE_ENTRIES_MAX`] entries in all.
     pub listings: Vec<(InodeId, Vec<DirEntry>)>,
 }

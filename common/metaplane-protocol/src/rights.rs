@@ -4,7 +4,7 @@
 //! can't be added without saying what it needs.
 
 use crate::admin::AdminCall;
-use crate::lock::{END_OWNER, LockMode, end};
+use crate::lock::{APPEND_LOCK_OWNER, LockMode, end};
 use crate::op::{Op, Source};
 use crate::query::Query;
 use crate::user_table::{Change, Right, UserTable, is_within};
@@ -18,7 +18,7 @@ pub const JOBS_PATH: &str = ".ebb/jobs";
 
 /// A volume that a token may use.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Allowed {
+pub struct AllowedVolume {
     /// The volume's id.
     pub id: VolumeId,
     /// The volume's path from the root directory, without a slash at either end.
@@ -35,11 +35,11 @@ pub struct Rights {
     /// The version of the user table.
     pub user_table_version: u64,
     /// What the token may do in the whole file system. Only an admin's token has such a right.
-    pub everywhere: Option<Right>,
+    pub right_everywhere: Option<Right>,
     /// What the token may do with its user's jobs.
     pub jobs: Option<Right>,
     /// The volumes that the token may use, in the order of their numbers.
-    pub volumes: Vec<Allowed>,
+    pub volumes: Vec<AllowedVolume>,
 }
 
 /// Returns the error for a write with a token that may only read the volume.
@@ -79,14 +79,18 @@ impl UserTable {
                 )));
             }
             if is_listed(path) {
-                volumes.push(Allowed { id: volume.id, path: path.clone(), right: right.min(most) });
+                volumes.push(AllowedVolume {
+                    id: volume.id,
+                    path: path.clone(),
+                    right: right.min(most),
+                });
             }
         }
         volumes.sort_unstable_by_key(|volume| volume.id);
         Ok(Rights {
             user: user.id,
             user_table_version: self.version,
-            everywhere: (user.is_admin && lists.is_empty()).then_some(most),
+            right_everywhere: (user.is_admin && lists.is_empty()).then_some(most),
             jobs: is_listed(JOBS_PATH).then_some(most),
             volumes,
         })
@@ -94,14 +98,14 @@ impl UserTable {
 
     /// Whether a session's user has lost a right since the session was opened. The session must
     /// then end (R118).
-    pub fn has_lost(&self, opener: &Holder) -> bool {
+    pub fn has_lost_right_since(&self, opener: &Holder) -> bool {
         self.user_of(opener.user).is_none_or(|user| opener.user_table_version < user.lost_at)
     }
 
     /// Whether a token without an operator's rights may make this change. The owner of a volume may
     /// grant rights in it. The owner may not revoke a right, because that would end the other
     /// user's sessions (R118).
-    pub fn is_owners_to_make(&self, rights: &Rights, change: &Change) -> bool {
+    pub fn may_owner_make_change(&self, rights: &Rights, change: &Change) -> bool {
         let Change::Share { path, user, right } = change else { return false };
         let Ok(volume) = self.volume(path) else { return false };
         let before = self.user(user).ok().and_then(|user| volume.right_of(user.id));
@@ -113,7 +117,7 @@ impl UserTable {
 impl Rights {
     /// Whether the token may do all that a client with the cluster key may.
     pub fn is_operator(&self) -> bool {
-        self.everywhere == Some(Right::Write)
+        self.right_everywhere == Some(Right::Write)
     }
 
     /// What the token may do with an inode of this volume ([`Attr::volume`](crate::Attr::volume)).
@@ -125,7 +129,7 @@ impl Rights {
                 at.ok().map(|at| self.volumes[at].right)
             }
         };
-        own.max(self.everywhere)
+        own.max(self.right_everywhere)
     }
 
     /// Checks that the token has the `wanted` right in this volume. If the token may not even read
@@ -140,7 +144,7 @@ impl Rights {
 
     /// Finds the volume that contains `path`, among those that the token may use. Paths have no
     /// slash at either end.
-    pub fn volume_at(&self, path: &str) -> Option<&Allowed> {
+    pub fn volume_at(&self, path: &str) -> Option<&AllowedVolume> {
         self.volumes.iter().find(|volume| is_within(path, &volume.path))
     }
 
@@ -171,7 +175,7 @@ pub struct Holder {
 
 /// A permission that a token must have for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum RequiredRight {
     /// A right in an inode's volume.
     Inode(InodeId, Right),
     /// A right in the volume of the file that one of the session's handles has open.
@@ -187,8 +191,8 @@ pub enum Need {
 impl Op {
     /// Returns the permissions that a token needs for this operation. The first inode in the list
     /// selects the metadata shard.
-    pub fn needs(&self) -> Vec<Need> {
-        let write = |inode: &InodeId| Need::Inode(*inode, Right::Write);
+    pub fn required_rights(&self) -> Vec<RequiredRight> {
+        let write = |inode: &InodeId| RequiredRight::Inode(*inode, Right::Write);
         let right = |writes| if writes { Right::Write } else { Right::Read };
         match self {
             Self::Create { parent, .. }
@@ -196,9 +200,9 @@ impl Op {
             | Self::Mknod { parent, .. }
             | Self::Unlink { parent, .. }
             | Self::Rmdir { parent, .. }
-            | Self::Imply { parent, .. }
+            | Self::MkdirWithoutMarker { parent, .. }
             | Self::Delete { parent, .. }
-            | Self::Reserve { dir: parent, .. } => vec![write(parent)],
+            | Self::CreateTmpfile { dir: parent, .. } => vec![write(parent)],
             // A batch needs no check here. The leader never delegates a directory that the token
             // may not write, and the state machine drops changes in directories that aren't
             // delegated.
@@ -210,23 +214,25 @@ impl Op {
                 // Only a gateway may set an etag and headers. Otherwise a user could forge an MD5
                 // or a checksum.
                 Source::Reserved { object: Some(_), .. } => {
-                    vec![write(&p.parent), Need::Operator("the PUT of a gateway")]
+                    vec![write(&p.parent), RequiredRight::Operator("the PUT of a gateway")]
                 }
                 Source::Reserved { commit, .. } => vec![write(&p.parent), write(&commit.inode)],
             },
             Self::Open { inode, open } => {
-                vec![Need::Inode(*inode, right(open.write || open.truncate))]
+                vec![RequiredRight::Inode(*inode, right(open.write || open.truncate))]
             }
-            Self::Regrant { handle, write, .. } => vec![Need::Handle(*handle, right(*write))],
+            Self::Regrant { handle, write, .. } => {
+                vec![RequiredRight::Handle(*handle, right(*write))]
+            }
             Self::Append { inode, handle } => {
-                let handle = handle.map(|handle| Need::Handle(handle, Right::Write));
+                let handle = handle.map(|handle| RequiredRight::Handle(handle, Right::Write));
                 handle.into_iter().chain([write(inode)]).collect()
             }
             Self::Commit(commit) => {
                 vec![write(&commit.inode)]
             }
             Self::SetXattr { inode, name, .. } if xattr::is_for_operators(name) => {
-                vec![write(inode), Need::Operator("this attribute")]
+                vec![write(inode), RequiredRight::Operator("this attribute")]
             }
             Self::SetAttr { inode, .. }
             | Self::SetXattr { inode, .. }
@@ -234,15 +240,15 @@ impl Op {
             // The append lock stops all other writers, so a token may take it only through
             // `Append`, which needs the right to write.
             Self::Lock { lock, .. }
-                if lock.owner == END_OWNER && *lock != end(LockMode::Unlock) =>
+                if lock.owner == APPEND_LOCK_OWNER && *lock != end(LockMode::Unlock) =>
             {
-                vec![Need::Operator("this owner of a lock")]
+                vec![RequiredRight::Operator("this owner of a lock")]
             }
             Self::Lock { inode, .. } | Self::ReleaseLocks { inode, .. } => {
-                vec![Need::Inode(*inode, Right::Read)]
+                vec![RequiredRight::Inode(*inode, Right::Read)]
             }
-            Self::BeginJob { .. } => vec![Need::NewJob],
-            Self::HoldJob { job, .. } | Self::EndJob { job } => vec![Need::Job(*job)],
+            Self::BeginJob { .. } => vec![RequiredRight::NewJob],
+            Self::HoldJob { job, .. } | Self::EndJob { job } => vec![RequiredRight::Job(*job)],
             // These operations need no right, because they only give up what the session already
             // has.
             Self::Release { .. } | Self::Cancel { .. } => Vec::new(),
@@ -250,9 +256,12 @@ impl Op {
     }
 
     /// Whether the operation may give its session a handle.
-    pub fn opens(&self) -> bool {
+    pub fn may_open_handle(&self) -> bool {
         use Op::*;
-        matches!(self, Create { .. } | Open { .. } | Reserve { .. } | Append { handle: None, .. })
+        matches!(
+            self,
+            Create { .. } | Open { .. } | CreateTmpfile { .. } | Append { handle: None, .. }
+        )
     }
 
     /// Whether the operation's reply may contain a write grant.
@@ -260,14 +269,14 @@ impl Op {
         match self {
             Self::Create { open, .. } | Self::Open { open, .. } => open.write,
             Self::Regrant { write, .. } => *write,
-            op => matches!(op, Self::Reserve { .. } | Self::Append { .. }),
+            op => matches!(op, Self::CreateTmpfile { .. } | Self::Append { .. }),
         }
     }
 }
 
 impl Query {
     /// Returns the permission that a token needs for this query, if any.
-    pub fn needs(&self) -> Option<Need> {
+    pub fn required_rights(&self) -> Option<RequiredRight> {
         match self {
             Self::Lookup { parent: inode, .. }
             | Self::FetchName { parent: inode, .. }
@@ -277,14 +286,14 @@ impl Query {
             | Self::ReadNames { inode, .. }
             | Self::ReadLink(inode)
             | Self::Parent(inode)
-            | Self::Compare(inode)
+            | Self::CompareWithS3(inode)
             | Self::Locked(inode, _)
-            | Self::Closing(inode)
+            | Self::AnnounceClose(inode)
             | Self::Xattrs(inode)
             | Self::IsWriteThrough(inode)
-            | Self::Held(inode)
-            | Self::Fetch(inode, _) => Some(Need::Inode(*inode, Right::Read)),
-            Self::Rights(Some(_)) => Some(Need::Operator("the rights of another token")),
+            | Self::BytesOnNodes(inode)
+            | Self::Fetch(inode, _) => Some(RequiredRight::Inode(*inode, Right::Read)),
+            Self::Rights(Some(_)) => Some(RequiredRight::Operator("the rights of another token")),
             // These queries need no right: the leader limits the reply to what the token may see.
             Self::Resolve { .. } | Self::Jobs | Self::Rights(None) => None,
             Self::Map { .. } | Self::StatFs | Self::Handles { .. } => None,
@@ -294,11 +303,13 @@ impl Query {
 
 impl AdminCall {
     /// Returns the permission that a token needs for this call, if any.
-    pub fn needs(&self) -> Option<Need> {
+    pub fn required_rights(&self) -> Option<RequiredRight> {
         match self {
-            Self::Store { inode } | Self::Warm { inode } => Some(Need::Inode(*inode, Right::Read)),
+            Self::Store { inode } | Self::Warm { inode } => {
+                Some(RequiredRight::Inode(*inode, Right::Read))
+            }
             Self::Flush { inode, .. } | Self::Evict { inode } | Self::Clear { inode } => {
-                Some(Need::Inode(*inode, Right::Write))
+                Some(RequiredRight::Inode(*inode, Right::Write))
             }
             // These calls need no right: the leader limits the reply to what the token may see.
             Self::Volumes | Self::Usage { .. } => None,
@@ -309,27 +320,27 @@ impl AdminCall {
             | Self::Status
             | Self::History
             | Self::Labels(_)
-            | Self::SetDesired { .. }
-            | Self::Size(_)
+            | Self::SetDesiredNodes { .. }
+            | Self::EnableAutoSizing(_)
             | Self::Resize { .. }
-            | Self::Warn(_)
+            | Self::SetWarnings(_)
             | Self::SetNodeState { .. }
             | Self::MovePg { .. }
             | Self::Shutdown { .. }
             | Self::ConfirmShutdown
             | Self::Resume
             | Self::Abandon { .. }
-            | Self::Forget { .. }
+            | Self::ForgetNode { .. }
             | Self::StoreLost { .. }
             | Self::Check(_)
             | Self::Repair(_)
-            | Self::Strays
+            | Self::StrayData
             | Self::Dump(_)
             | Self::Load(..)
             | Self::Voters
             | Self::AddVoter { .. }
             | Self::RemoveVoter { .. }
-            | Self::Shards => Some(Need::Operator("this command")),
+            | Self::Shards => Some(RequiredRight::Operator("this command")),
         }
     }
 }

@@ -8,16 +8,16 @@
 //! Callers needn't know how many shards there are: a server that isn't responsible replies
 //! [`FsError::Elsewhere`], which names the shard and their number.
 
-use crate::admin::{AbandonReport, Unstored, VoterStatus};
+use crate::admin::{AbandonReport, UnstoredChanges, VoterStatus};
 use crate::attr::{Attr, Time};
 use crate::command::Prepare;
-use crate::job::{JobTotals, RESERVED};
+use crate::job::{JobTotals, RESERVED_DIR_NAME};
 use crate::lease::Lease;
 use crate::op::{Name, Op};
 use crate::placement::splitmix64;
 use crate::query::{DirEntry, Query};
 use crate::rights::Holder;
-use crate::user_table::{UserTable, VolumeUse};
+use crate::user_table::{UserTable, VolumeUsageInShard};
 use crate::{FsError, FsResult, Request, Response};
 use ebb_dataplane_protocol::{
     ClusterMap, HandleId, Incarnation, InodeId, MapVersion, NodeId, PgId, SessionId,
@@ -56,7 +56,7 @@ impl Shard {
     }
     /// Whether this metadata shard knows only some of the inode's entries. That is true only of the
     /// root directory, and only if there are several shards.
-    pub const fn has_part_of(self, inode: InodeId) -> bool {
+    pub const fn has_only_part_of(self, inode: InodeId) -> bool {
         self.has_others() && inode.0 == InodeId::ROOT.0
     }
     /// Returns the numbers of all other metadata shards.
@@ -73,14 +73,14 @@ impl Shard {
 /// shard gets a score from a hash of name and shard, and the highest score wins (rendezvous
 /// hashing: Thaler and Ravishankar, 1998). So a change of the number of shards moves as few names
 /// as possible. The name's hash is FNV-1a.
-pub fn of_name(name: &[u8], count: u8) -> u8 {
+pub fn shard_of_root_name(name: &[u8], count: u8) -> u8 {
     let hash = |h: u64, byte: &u8| (h ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     let name = name.iter().fold(0xcbf2_9ce4_8422_2325, hash);
     (0..count).max_by_key(|shard| splitmix64(name ^ splitmix64(u64::from(*shard)))).unwrap_or(0)
 }
 
 /// The metadata shard in which an inode was made.
-pub const fn of_inode(inode: InodeId, count: u8) -> u8 {
+pub const fn shard_of_inode(inode: InodeId, count: u8) -> u8 {
     let shard = (inode.origin() & 0xff) as u8;
     // In a cluster with one metadata shard these bits may hold any value, so a value out of range
     // means shard 0.
@@ -88,37 +88,37 @@ pub const fn of_inode(inode: InodeId, count: u8) -> u8 {
 }
 
 /// The metadata shard in which a handle was made.
-pub const fn of_handle(handle: HandleId, count: u8) -> u8 {
+pub const fn shard_of_handle(handle: HandleId, count: u8) -> u8 {
     let shard = (handle.0 >> HANDLE_SHARD_SHIFT) as u8;
     if shard >= count { 0 } else { shard }
 }
 
 /// The only metadata shard that may change the object at a key of the bucket.
-pub fn of_key(key: &str, count: u8) -> u8 {
+pub fn shard_of_key(key: &str, count: u8) -> u8 {
     match key.strip_prefix(".ebb/") {
         Some(own) => {
             own.rsplit_once('.').and_then(|(_, shard)| shard.parse().ok()).unwrap_or_default()
         }
-        None => of_name(key.split('/').next().unwrap_or_default().as_bytes(), count),
+        None => shard_of_root_name(key.split('/').next().unwrap_or_default().as_bytes(), count),
     }
 }
 
 /// Returns the metadata shard that is responsible for a name in a directory. The result is outdated
 /// if the directory was renamed into another shard.
-pub fn of_place(dir: InodeId, name: &[u8], count: u8) -> u8 {
-    if dir == InodeId::ROOT { of_name(name, count) } else { of_inode(dir, count) }
+pub fn shard_of_entry(dir: InodeId, name: &[u8], count: u8) -> u8 {
+    if dir == InodeId::ROOT { shard_of_root_name(name, count) } else { shard_of_inode(dir, count) }
 }
 
 /// The metadata shard that an operation is sent to first.
-pub fn of_op(op: &Op, count: u8) -> u8 {
+pub fn shard_of_op(op: &Op, count: u8) -> u8 {
     let t = op.touches();
     // The added name comes first, because the metadata shard of the new name carries out a rename.
-    match (t.adds.or(t.removes), t.handle, t.inode) {
-        (Some(place), ..) => of_place(place.dir, place.name, count),
-        (None, Some(handle), _) => of_handle(handle, count),
-        (None, None, Some(inode)) => of_inode(inode, count),
+    match (t.added_name.or(t.removed_name), t.handle, t.inode) {
+        (Some(place), ..) => shard_of_entry(place.dir, place.name, count),
+        (None, Some(handle), _) => shard_of_handle(handle, count),
+        (None, None, Some(inode)) => shard_of_inode(inode, count),
         (None, None, None) => match op {
-            Op::Reserve { shard, .. } | Op::Cancel { shard } if *shard < count => *shard,
+            Op::CreateTmpfile { shard, .. } | Op::Cancel { shard } if *shard < count => *shard,
             Op::Batch(batch) if batch.shard < count => batch.shard,
             _ => 0,
         },
@@ -135,17 +135,17 @@ pub fn split(op: &Op, count: u8) -> Option<Vec<Op>> {
     }
     match op {
         Op::Release { handles } => {
-            Some(parts(handles, |h| of_handle(h, count), |handles| Op::Release { handles }))
+            Some(parts(handles, |h| shard_of_handle(h, count), |handles| Op::Release { handles }))
         }
         // No wildcard: a new operation with a list must not go to the metadata shard of its first
         // item.
         Op::Create { .. } | Op::Mkdir { .. } | Op::Mknod { .. } => None,
         Op::Link { .. } | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename { .. } => None,
         Op::Open { .. } | Op::Append { .. } | Op::Regrant { .. } => None,
-        Op::Commit(_) | Op::Publish(_) | Op::Reserve { .. } | Op::Lock { .. } => None,
+        Op::Commit(_) | Op::Publish(_) | Op::CreateTmpfile { .. } | Op::Lock { .. } => None,
         Op::SetAttr { .. } | Op::SetXattr { .. } | Op::Extend { .. } => None,
         Op::ReleaseLocks { .. } => None,
-        Op::Imply { .. } | Op::Delete { .. } | Op::Cancel { .. } => None,
+        Op::MkdirWithoutMarker { .. } | Op::Delete { .. } | Op::Cancel { .. } => None,
         Op::BeginJob { .. } | Op::HoldJob { .. } | Op::EndJob { .. } => None,
         // The client has put the changes of only one metadata shard into a batch.
         Op::Batch(_) => None,
@@ -154,29 +154,31 @@ pub fn split(op: &Op, count: u8) -> Option<Vec<Op>> {
 
 /// Returns the metadata shard to send a request to first. An operation on a list must be [`split`]
 /// before.
-pub fn of_request(request: &Request, count: u8) -> u8 {
+pub fn shard_of_request(request: &Request, count: u8) -> u8 {
     match request {
         _ if count <= 1 => 0,
-        Request::Mutate { op, .. } => of_op(op, count),
+        Request::Mutate { op, .. } => shard_of_op(op, count),
         Request::Query { query, .. } => match query {
             Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } => {
-                of_place(*parent, name, count)
+                shard_of_entry(*parent, name, count)
             }
-            Query::Resolve { path } => path.first().map_or(0, |name| of_name(name, count)),
+            Query::Resolve { path } => {
+                path.first().map_or(0, |name| shard_of_root_name(name, count))
+            }
             Query::GetAttr(inode)
             | Query::Version(inode)
             | Query::ReadDir { inode, .. }
             | Query::ReadNames { inode, .. }
             | Query::ReadLink(inode)
             | Query::Parent(inode)
-            | Query::Compare(inode)
+            | Query::CompareWithS3(inode)
             | Query::Locked(inode, _)
-            | Query::Closing(inode)
+            | Query::AnnounceClose(inode)
             | Query::Xattrs(inode)
             | Query::IsWriteThrough(inode)
-            | Query::Held(inode)
-            | Query::Fetch(inode, _) => of_inode(*inode, count),
-            Query::Jobs => of_name(RESERVED, count),
+            | Query::BytesOnNodes(inode)
+            | Query::Fetch(inode, _) => shard_of_inode(*inode, count),
+            Query::Jobs => shard_of_root_name(RESERVED_DIR_NAME, count),
             Query::Handles { shard, .. } => *shard % count,
             Query::Map { .. } | Query::StatFs | Query::Rights(_) => 0,
         },
@@ -209,10 +211,10 @@ pub struct Renamer {
 pub enum ShardCall {
     /// Asks the first shard for the state that the other shards copy. The arguments are the
     /// caller's versions of the cluster map and the user table. If both are current, the reply is
-    /// delayed for a while. Reply `Followed`.
+    /// delayed for a while. Reply `FirstShardState`.
     Follow(MapVersion, u64),
-    /// Asks for the bytes and names of each volume in the metadata shard. Reply `Uses`.
-    Uses,
+    /// Asks for the bytes and names of each volume in the metadata shard. Reply `VolumeUsage`.
+    VolumeUsage,
     /// Asks for the metadata shard's lines of the bill that may not be stored in the bucket yet.
     /// Reply `Hours`.
     Hours,
@@ -220,7 +222,7 @@ pub enum ShardCall {
     StoreHours,
     /// Checks that no file has hard links both inside and outside of the directory with this path,
     /// and fails otherwise. Reply `Done`.
-    CheckBorder(String),
+    CheckNoHardLinksCross(String),
     /// Asks the first shard for the client of a session. Reply `Session`.
     Session(SessionId),
     /// Asks the first shard which of these sessions have ended. Reply `Sessions`.
@@ -229,7 +231,7 @@ pub enum ShardCall {
     OpenPool(u16),
     /// Asks the first shard to register the still empty Raft group with this name as the shard with
     /// this number (PROTOCOL R68). Reply `Done`.
-    Found(u8, String),
+    RegisterShard(u8, String),
     /// Lists the Raft voters of the metadata shard. Reply `Voters`.
     Voters,
     /// Adds the metadata server with this id and address as a Raft voter of the metadata shard.
@@ -246,7 +248,7 @@ pub enum ShardCall {
     /// Asks which of these placement groups must wait for a lost member, because the member may
     /// have the only copy of data. Each group comes with the metadata shard's count of applied
     /// commands when the member's lease ended. Reply `Groups`.
-    Held(Vec<(PgId, u64)>),
+    GroupsAwaitingLostMember(Vec<(PgId, u64)>),
     /// Stores inodes in S3. Reply `Number`: how many failed.
     Flush(Vec<InodeId>),
     /// Copies those listed inodes to S3 that have no key of their own, such as files of jobs (R89).
@@ -267,7 +269,7 @@ pub enum ShardCall {
         /// The data node.
         node: NodeId,
         /// The metadata shard's count of applied commands when the node's lease ended.
-        cut_off: u64,
+        applied_count_at_lease_end: u64,
         /// The version of the cluster map that shows which placement groups only this node has. The
         /// call waits until the metadata shard has this version.
         map: MapVersion,
@@ -317,12 +319,12 @@ pub struct OutboxMessage {
     /// The receiving metadata shard.
     pub to: u8,
     /// The event that the message reports.
-    pub fact: Fact,
+    pub fact: OutboxEvent,
 }
 
 /// The event that an [`OutboxMessage`] reports to another metadata shard.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Fact {
+pub enum OutboxEvent {
     /// The inode was deleted.
     Ended(InodeId),
     /// The sender no longer needs the inode's object at this key.
@@ -339,9 +341,9 @@ pub enum Fact {
     Closed(SessionId, HandleId),
 }
 
-impl Fact {
+impl OutboxEvent {
     /// Returns the S3 key whose object the sender no longer needs, if the message is `Released`.
-    pub fn released(&self) -> Option<&str> {
+    pub fn released_key(&self) -> Option<&str> {
         match self {
             Self::Released { key, .. } => Some(key),
             Self::Ended(_) | Self::Closed(..) => None,
@@ -351,7 +353,7 @@ impl Fact {
 
 /// The state that the other metadata shards copy from the first.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
-pub struct Followed {
+pub struct FirstShardState {
     /// The cluster map, if it is newer than the caller's.
     pub map: Option<ClusterMap>,
     /// The user table, if it is newer than the caller's.
@@ -361,7 +363,7 @@ pub struct Followed {
     /// Whether this cluster may change the bucket.
     pub owns_bucket: bool,
     /// Whether a node is nearly full of dirty data.
-    pub pressed: bool,
+    pub is_dirty_space_short: bool,
     /// Whether new files of latency-sensitive jobs should go to devices.
     pub is_memory_short: bool,
     /// The wanted number of data nodes, and the last wanted number that was above zero.
@@ -399,7 +401,7 @@ pub struct ShardCounts {
     /// A flush of this metadata shard needs data nodes, and there are none.
     pub wake_wanted: bool,
     /// The metadata shard's changes that are overdue for S3, and its conflicts with other writers.
-    pub unstored: Unstored,
+    pub unstored: UnstoredChanges,
     /// The metadata shard's warnings for operators.
     pub warnings: Vec<String>,
 }
@@ -412,13 +414,13 @@ pub enum ShardReply {
     /// A number, whose meaning the call's documentation gives.
     Number(u64),
     /// The state of the first shard.
-    Followed(Box<Followed>),
+    FirstShardState(Box<FirstShardState>),
     /// A session's client, label and token; `None`: the session has ended.
     Session(Option<(u128, String, Option<Holder>)>),
     /// A part of the bill.
-    Hours(crate::bill::Hours),
+    Hours(crate::bill::BillLinesByHour),
     /// The usage of each volume in the metadata shard.
-    Uses(Vec<VolumeUse>),
+    VolumeUsage(Vec<VolumeUsageInShard>),
     /// The sessions that have ended.
     Sessions(Vec<SessionId>),
     /// The files on which a session may still have an open lease.
@@ -434,8 +436,9 @@ pub enum ShardReply {
     Abandoned(AbandonReport),
     /// The metadata shard's statistics.
     Counts(ShardCounts),
-    /// The encoded records of all inodes that a prepared rename moves to the other metadata shard. Also those of its inodes on which the [`Renamer`]
-    /// has a grace period in the old shard (R171).
+    /// The encoded records of all inodes that a prepared rename moves to the other metadata shard.
+    /// Also those of its inodes on which the [`Renamer`] has a grace period in the old shard
+    /// (R171).
     Payload(Vec<u8>, Vec<InodeId>),
     /// Whether the transaction was committed.
     Decided(bool),
@@ -466,8 +469,10 @@ mod tests {
             let mut has = vec![0; usize::from(count)];
             let mut moved = 0;
             for name in &names {
-                let (now, then) =
-                    (of_name(name.as_bytes(), count), of_name(name.as_bytes(), count + 1));
+                let (now, then) = (
+                    shard_of_root_name(name.as_bytes(), count),
+                    shard_of_root_name(name.as_bytes(), count + 1),
+                );
                 has[usize::from(now)] += 1;
                 moved += usize::from(now != then);
                 assert!(now == then || then == count, "moved between old shards");
@@ -477,19 +482,20 @@ mod tests {
             assert!(moved < names.len() * 13 / 10 / (usize::from(count) + 1), "{moved} moved");
         }
         // These values are part of the format.
-        let three = ["a", "b", "c", "data", "ckpt", "home"].map(|n| of_name(n.as_bytes(), 3));
+        let three =
+            ["a", "b", "c", "data", "ckpt", "home"].map(|n| shard_of_root_name(n.as_bytes(), 3));
         assert_eq!(three, [2, 1, 1, 1, 0, 0]);
     }
 
     #[test]
     fn a_key_is_changed_by_the_shard_that_has_its_path() {
         for name in ["a", "b", "data", "x y"] {
-            let shard = of_name(name.as_bytes(), 5);
+            let shard = shard_of_root_name(name.as_bytes(), 5);
             for key in [name.to_owned(), format!("{name}/"), format!("{name}/deep/er")] {
-                assert_eq!(of_key(&key, 5), shard);
+                assert_eq!(shard_of_key(&key, 5), shard);
             }
         }
-        assert_eq!(of_key(".ebb/tmp/00000000000000ff", 5), 0);
-        assert_eq!(of_key(".ebb/tmp/00000000000000ff.3", 5), 3);
+        assert_eq!(shard_of_key(".ebb/tmp/00000000000000ff", 5), 0);
+        assert_eq!(shard_of_key(".ebb/tmp/00000000000000ff.3", 5), 3);
     }
 }

@@ -4,7 +4,7 @@
 //! The first metadata shard decides each change. The other shards copy the whole user table, and so
 //! does the bucket.
 
-use crate::job::RESERVED;
+use crate::job::RESERVED_DIR_NAME;
 use crate::{FsError, FsResult};
 use ebb_dataplane_protocol::codec;
 use ebb_dataplane_protocol::token::{USER_BYTES_MAX, is_user_name, is_volume_path};
@@ -268,7 +268,7 @@ impl UserTable {
 
     /// Returns a copy of the user table with `change` applied at time `now_ms`. The version stays
     /// the same if the change has no effect.
-    pub fn changed(&self, change: &Change, now_ms: u64) -> FsResult<Self> {
+    pub fn with_change(&self, change: &Change, now_ms: u64) -> FsResult<Self> {
         let mut next = self.clone();
         let version = now_ms.max(self.version.saturating_add(1));
         next.apply(change, version)?;
@@ -390,7 +390,7 @@ impl UserTable {
         }
         let (mut ids, mut prefixes) = (BTreeSet::new(), BTreeSet::new());
         for Volume { id, path, .. } in &self.volumes {
-            let is_reserved = path.split('/').next().map(str::as_bytes) == Some(RESERVED);
+            let is_reserved = path.split('/').next().map(str::as_bytes) == Some(RESERVED_DIR_NAME);
             if !is_volume_path(path) || is_reserved || path.len() > PATH_BYTES_MAX {
                 return invalid(format!(
                     "{path:?} can't be a volume: that is a directory below the root and outside of \
@@ -431,7 +431,7 @@ pub struct VolumeStatus {
 
 /// How much of a volume is used in one metadata shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct VolumeUse {
+pub struct VolumeUsageInShard {
     /// The volume.
     pub id: VolumeId,
     /// Total size of the volume's files in this metadata shard, in bytes.

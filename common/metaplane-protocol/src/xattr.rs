@@ -27,10 +27,10 @@ pub const XATTRS_TEXT_BYTES_MAX: usize = 1_500;
 /// The directory attribute that sets the number of copies for the data of files created in the
 /// directory, in place of the cluster's default. Example values: `3`, or `3/2` if writes need two
 /// of the three copies in sync.
-pub const REPLICAS: &[u8] = b"user.ebb.replicas";
+pub const REPLICAS_XATTR: &[u8] = b"user.ebb.replicas";
 
-/// Parses a value of [`REPLICAS`]: one to five copies, and how many copies must be in sync. `None`:
-/// the value is invalid.
+/// Parses a value of [`REPLICAS_XATTR`]: one to five copies, and how many copies must be in sync.
+/// `None`: the value is invalid.
 pub fn copies_of_text(value: &[u8]) -> Option<Copies> {
     let (replicas, least) = match value {
         [replicas] => (replicas, &b'1'),
@@ -42,7 +42,7 @@ pub fn copies_of_text(value: &[u8]) -> Option<Copies> {
     copies.pool().map(|_| copies)
 }
 
-/// Formats a number of copies as a value of [`REPLICAS`].
+/// Formats a number of copies as a value of [`REPLICAS_XATTR`].
 pub fn copies_text(copies: Copies) -> String {
     match copies {
         Copies { replicas, min_in_sync: 1 } => replicas.to_string(),
@@ -50,9 +50,9 @@ pub fn copies_text(copies: Copies) -> String {
     }
 }
 
-/// Returns the number of copies that a directory's attribute [`REPLICAS`] sets for new files.
+/// Returns the number of copies that a directory's attribute [`REPLICAS_XATTR`] sets for new files.
 pub fn copies_of(xattrs: &Xattrs) -> Option<Copies> {
-    let (_, value) = xattrs.iter().find(|(name, _)| name == REPLICAS)?;
+    let (_, value) = xattrs.iter().find(|(name, _)| name == REPLICAS_XATTR)?;
     // An earlier version allowed `5/5`, so a bucket may still have that value. It is read as `5/4`.
     copies_of_text(if value == b"5/5" { b"5/4" } else { value })
 }
@@ -62,19 +62,19 @@ pub fn copies_of(xattrs: &Xattrs) -> Option<Copies> {
 const OBSOLETE_QUOTA_XATTR: &[u8] = b"trusted.ebb.quota";
 
 /// Whether a token needs an operator's rights to change this attribute (docs/change/PROTOCOL.md,
-/// R120). [`REPLICAS`] and [`OUTSIDE`] need them because they consume shared resources: space on
-/// nodes, and requests to S3.
+/// R120). [`REPLICAS_XATTR`] and [`OUTSIDE_CHANGES_XATTR`] need them because they consume shared
+/// resources: space on nodes, and requests to S3.
 pub fn is_for_operators(name: &[u8]) -> bool {
-    name.starts_with(b"trusted.") || name == REPLICAS || name == OUTSIDE
+    name.starts_with(b"trusted.") || name == REPLICAS_XATTR || name == OUTSIDE_CHANGES_XATTR
 }
 
 /// The directory attribute that limits how long clients may see the old state of an object that
 /// another program changed in the bucket. Values: a duration such as `30s`, `open` (each open asks
 /// S3), or `never` (S3 isn't asked again).
-pub const OUTSIDE: &[u8] = b"user.ebb.outside";
+pub const OUTSIDE_CHANGES_XATTR: &[u8] = b"user.ebb.outside";
 
-/// Parses a value of [`OUTSIDE`] into milliseconds: 0 for `open`, `u64::MAX` for `never`. `None`:
-/// the value is invalid.
+/// Parses a value of [`OUTSIDE_CHANGES_XATTR`] into milliseconds: 0 for `open`, `u64::MAX` for
+/// `never`. `None`: the value is invalid.
 pub fn outside_ms_of_text(value: &[u8]) -> Option<u64> {
     match value {
         b"open" => Some(0),
@@ -86,30 +86,30 @@ pub fn outside_ms_of_text(value: &[u8]) -> Option<u64> {
     }
 }
 
-/// Returns the value of [`OUTSIDE`] in a directory's attributes, in milliseconds.
+/// Returns the value of [`OUTSIDE_CHANGES_XATTR`] in a directory's attributes, in milliseconds.
 pub fn outside_ms_of(xattrs: &Xattrs) -> Option<u64> {
-    let (_, value) = xattrs.iter().find(|(name, _)| name == OUTSIDE)?;
+    let (_, value) = xattrs.iter().find(|(name, _)| name == OUTSIDE_CHANGES_XATTR)?;
     outside_ms_of_text(value)
 }
 
 /// The directory attribute that says whether the size and time in S3's listing are enough for all
 /// files below the directory. If it is `true`, `stat` and an open for reading send no HEAD.
-pub const LISTING_IS_ENOUGH: &[u8] = b"user.ebb.listing_is_enough";
+pub const LISTING_IS_ENOUGH_XATTR: &[u8] = b"user.ebb.listing_is_enough";
 
 fn bool_of_text(value: &[u8]) -> Option<bool> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
-/// The value of [`LISTING_IS_ENOUGH`] that a directory's attributes set.
+/// The value of [`LISTING_IS_ENOUGH_XATTR`] that a directory's attributes set.
 pub fn listing_is_enough_of(xattrs: &Xattrs) -> Option<bool> {
-    let (_, value) = xattrs.iter().find(|(name, _)| name == LISTING_IS_ENOUGH)?;
+    let (_, value) = xattrs.iter().find(|(name, _)| name == LISTING_IS_ENOUGH_XATTR)?;
     bool_of_text(value)
 }
 
 /// The directory attribute that selects write-through. With `through`, calls that change files
 /// below the directory return only when the bucket has the change. `back` on a subdirectory
 /// restores write-back there.
-pub const DURABILITY: &[u8] = b"user.ebb.durability";
+pub const DURABILITY_XATTR: &[u8] = b"user.ebb.durability";
 
 fn is_write_through_of_text(value: &[u8]) -> Option<bool> {
     match value {
@@ -119,9 +119,10 @@ fn is_write_through_of_text(value: &[u8]) -> Option<bool> {
     }
 }
 
-/// Whether a directory's attributes set [`DURABILITY`] to `through`. `None`: they don't set it.
+/// Whether a directory's attributes set [`DURABILITY_XATTR`] to `through`. `None`: they don't set
+/// it.
 pub fn is_write_through_of(xattrs: &Xattrs) -> Option<bool> {
-    let (_, value) = xattrs.iter().find(|(name, _)| name == DURABILITY)?;
+    let (_, value) = xattrs.iter().find(|(name, _)| name == DURABILITY_XATTR)?;
     is_write_through_of_text(value)
 }
 
@@ -166,7 +167,7 @@ pub fn change(
 ) -> FsResult<()> {
     check_name(name)?;
     let at = xattrs.binary_search_by(|(n, _)| n.as_slice().cmp(name));
-    if name == REPLICAS && value.is_some_and(|v| copies_of_text(v).is_none()) {
+    if name == REPLICAS_XATTR && value.is_some_and(|v| copies_of_text(v).is_none()) {
         return Err(FsError::Invalid(
             "user.ebb.replicas is a number of copies, 1 to 5, or with the 1 to 4 that writes need: 3/2"
                 .into(),
@@ -175,15 +176,15 @@ pub fn change(
     if name == OBSOLETE_QUOTA_XATTR && value.is_some() {
         return Err(FsError::Invalid("a quota belongs to a volume: see `ebb volume`".into()));
     }
-    if name == OUTSIDE && value.is_some_and(|v| outside_ms_of_text(v).is_none()) {
+    if name == OUTSIDE_CHANGES_XATTR && value.is_some_and(|v| outside_ms_of_text(v).is_none()) {
         return Err(FsError::Invalid(
             "user.ebb.outside is how old outside changes may be: 30s, or open, or never".into(),
         ));
     }
-    if name == LISTING_IS_ENOUGH && value.is_some_and(|v| bool_of_text(v).is_none()) {
+    if name == LISTING_IS_ENOUGH_XATTR && value.is_some_and(|v| bool_of_text(v).is_none()) {
         return Err(FsError::Invalid("user.ebb.listing_is_enough is true or false".into()));
     }
-    if name == DURABILITY && value.is_some_and(|v| is_write_through_of_text(v).is_none()) {
+    if name == DURABILITY_XATTR && value.is_some_and(|v| is_write_through_of_text(v).is_none()) {
         return Err(FsError::Invalid("user.ebb.durability is through or back".into()));
     }
     let Some(value) = value else {
@@ -448,10 +449,10 @@ mod tests {
         assert_eq!(copies_of_text(b"3/1"), copies_of_text(b"3"));
         let mut xattrs = Xattrs::new();
         for bad in ["", "0", "6", "3/", "3/0", "3/4", "5/5", "33", "3/22", " 3", "-1", "three"] {
-            let refused = set(&mut xattrs, REPLICAS, bad.as_bytes()).expect_err(bad);
+            let refused = set(&mut xattrs, REPLICAS_XATTR, bad.as_bytes()).expect_err(bad);
             assert_eq!(refused.errno(), 22, "{bad}");
         }
-        set(&mut xattrs, REPLICAS, b"3/2").expect("set");
+        set(&mut xattrs, REPLICAS_XATTR, b"3/2").expect("set");
         assert_eq!(copies_of(&xattrs), Some(Copies { replicas: 3, min_in_sync: 2 }));
     }
 

@@ -145,7 +145,7 @@ impl ProcessClock {
 /// Makes the caller's tokio runtime tick the clock. From now on, time in which that runtime is
 /// blocked or overloaded doesn't count against timeouts either. Typical causes are logging to a
 /// disk that hangs, and too many clients. The runtime must live as long as the process.
-pub fn follow_runtime() {
+pub fn tick_from_runtime() {
     tokio::spawn(async {
         PROCESS_CLOCK.is_ticked_by_runtime.store(true, SeqCst);
         let mut late_ticks = 0;
@@ -167,7 +167,7 @@ pub fn follow_runtime() {
 }
 
 /// Returns the total time for which this process has been stalled so far.
-pub fn stalled() -> Duration {
+pub fn total_stall_time() -> Duration {
     Duration::from_nanos(PROCESS_CLOCK.read().1)
 }
 

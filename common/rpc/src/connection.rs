@@ -196,7 +196,7 @@ impl Connection {
     }
 
     /// Whether there are calls in flight.
-    pub fn is_waiting(&self) -> bool {
+    pub fn has_calls_in_flight(&self) -> bool {
         !self.inner.pending_calls().is_empty()
     }
 
@@ -217,11 +217,11 @@ impl Connection {
     ) -> Result<Frame, RpcError> {
         let call = self.call_all([Frame::new(header, body, payload)]);
         let replies = crate::awake::timeout(timeout, call).await;
-        replies.map_err(|_| self.timed_out(timeout))?.map(|[reply]| reply)
+        replies.map_err(|_| self.timeout_error(timeout))?.map(|[reply]| reply)
     }
 
     /// The error of a call that had no reply within `timeout`.
-    pub fn timed_out(&self, timeout: Duration) -> RpcError {
+    pub fn timeout_error(&self, timeout: Duration) -> RpcError {
         RpcError::Timeout { address: self.inner.address.clone(), ms: timeout.as_millis() as u64 }
     }
 
@@ -299,7 +299,7 @@ impl Connection {
             let is_silent = self.inner.received_bytes.load(Ordering::Relaxed) == before;
             silent_checks = if is_silent { silent_checks + 1 } else { 0 };
         }
-        Err(self.timed_out(timeout))
+        Err(self.timeout_error(timeout))
     }
 
     /// Sends a control request to a core (role `Meta`).
@@ -331,15 +331,15 @@ impl Connection {
         if !is_lease_renewal(request) {
             let permit =
                 crate::awake::timeout_at(deadline, self.inner.non_renewal_permits.acquire()).await;
-            _permit = permit.map_err(|_| self.timed_out(timeout))?.ok();
+            _permit = permit.map_err(|_| self.timeout_error(timeout))?.ok();
         }
         let header = Header::request(Opcode::Meta, 0);
         let body = codec::encode(request).into();
         let reply = match self.call_ok(header, body, Bytes::new(), deadline.left()).await {
-            Err(RpcError::Timeout { .. }) => return Err(self.timed_out(timeout)),
+            Err(RpcError::Timeout { .. }) => return Err(self.timeout_error(timeout)),
             reply => reply?,
         };
-        Ok((codec::decode(&reply.body)?, reply.header.membership()))
+        Ok((codec::decode(&reply.body)?, reply.header.membership_index()))
     }
 }
 

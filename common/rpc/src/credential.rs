@@ -71,7 +71,7 @@ impl Credential {
     /// Returns this credential with the token read again from its file. The result is unchanged if
     /// the token has no file, or if the file can't be read.
     #[must_use]
-    pub fn renewed(&self) -> Self {
+    pub fn with_reread_token(&self) -> Self {
         match self {
             Self::Token { file: Some(file), .. } if let Ok(token) = read_token_file(file) => {
                 Self::Token { token, file: Some(file.clone()) }
@@ -83,7 +83,7 @@ impl Credential {
     /// Returns the credential to use with data nodes: the session's secret `pass` for a caller with
     /// a token, and otherwise the same credential.
     #[must_use]
-    pub fn for_data(&self, user: UserId, pass: [u8; 32]) -> Self {
+    pub fn for_data_nodes(&self, user: UserId, pass: [u8; 32]) -> Self {
         match self.token() {
             Some(token) => Self::Pass { user, pass: ClusterKey::new(pass), server: token.server() },
             None => self.clone(),

@@ -36,7 +36,7 @@ pub struct Frame {
     pub payload: Bytes,
     /// CRC-32C of each block of the payload, for replies to reads; otherwise empty. Computed while
     /// the bytes arrive, because a large payload doesn't stay in the CPU's caches.
-    pub sums: Vec<u32>,
+    pub block_crcs: Vec<u32>,
 }
 
 /// Why a frame could not be read. The connection can't be used after any of these.
@@ -55,7 +55,7 @@ impl Frame {
     pub fn new(header: Header, body: Bytes, payload: Bytes) -> Self {
         let bytes = u32::try_from(payload.len()).expect("payloads are bounded by a chunk");
         let header = header.with_body(&body).with_payload(bytes);
-        Self { header, body, payload, sums: Vec::new() }
+        Self { header, body, payload, block_crcs: Vec::new() }
     }
 
     /// A reply to `request` with an error text as its body.
@@ -104,11 +104,11 @@ impl Frame {
         if crc32c(&body) != header.body_crc {
             return Err(ReadError::Body);
         }
-        let mut sums = Vec::new();
+        let mut block_crcs = Vec::new();
         let summed = header.opcode == Opcode::Read && header.is_reply();
         let payload = header.payload_bytes as usize;
-        let payload = read_exact(from, payload, summed.then_some(&mut sums)).await?;
-        Ok(Self { header, body, payload, sums })
+        let payload = read_exact(from, payload, summed.then_some(&mut block_crcs)).await?;
+        Ok(Self { header, body, payload, block_crcs })
     }
 
     /// The frame as two segments: header with body, and payload.
@@ -121,7 +121,7 @@ impl Frame {
 }
 
 /// Reads exactly `len` bytes, without zeroing the buffer first. Stores the checksum of each block
-/// in `sums`.
+/// in `block_crcs`.
 async fn read_exact(
     from: &mut (impl AsyncRead + Unpin),
     len: usize,
@@ -176,7 +176,7 @@ mod tests {
                 let writing = tokio::spawn(async move { to.write_all(&sent).await });
                 let read = Frame::read(&mut from, 100).await.expect("sound").expect("one");
                 assert!(read.payload == payload, "{len} bytes, {at_once} at once");
-                assert_eq!(read.sums, if summed { of(&payload) } else { Vec::new() });
+                assert_eq!(read.block_crcs, if summed { of(&payload) } else { Vec::new() });
                 writing.await.expect("no panic").expect("written");
             }
         }

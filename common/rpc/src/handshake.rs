@@ -11,7 +11,9 @@
 
 use crate::credential::Credential;
 use crate::tls::{self, Tls, TlsError};
-use ebb_dataplane_protocol::auth::{ClusterKey, Ends, Hello, PeerHello, Proof, Role, Welcome};
+use ebb_dataplane_protocol::auth::{
+    ClusterKey, ConnectionAddresses, Hello, PeerHello, Proof, Role, Welcome,
+};
 use ebb_dataplane_protocol::header::{BadHeader, HEADER_BYTES, MAGIC, WIRE_VERSION};
 use ebb_dataplane_protocol::{ClusterId, Header, NodeId, Opcode, SessionId, Status, codec, crc32c};
 use rustls::{AlertDescription, CertificateError, ServerConfig};
@@ -49,7 +51,7 @@ pub struct Identity {
     /// node.
     pub peer: Option<PeerHello>,
     /// The connection is for file data, and continues without TLS if the node agrees (R112).
-    pub offers_clear: bool,
+    pub offers_plaintext: bool,
 }
 
 impl Identity {
@@ -67,18 +69,18 @@ impl Identity {
             node: NodeId(0),
             lane: 0,
             peer: None,
-            offers_clear: false,
+            offers_plaintext: false,
         }
     }
 }
 
 /// Describes a connection by its two addresses, and by the kernel and network namespace of the
 /// calling thread.
-pub fn ends(caller: SocketAddr, server: SocketAddr) -> Ends {
+pub fn ends(caller: SocketAddr, server: SocketAddr) -> ConnectionAddresses {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok();
     let namespace = std::fs::read_link("/proc/thread-self/ns/net").ok();
     let network = boot.zip(namespace).map(|(boot, net)| format!("{boot}{}", net.display()));
-    Ends::new(caller, server, network)
+    ConnectionAddresses::new(caller, server, network)
 }
 
 /// Why a handshake failed. In the error texts, "it" means the other side.
@@ -177,7 +179,7 @@ impl HandshakeTransport {
 pub struct ClientHandshake {
     exchange: HandshakeTransport,
     identity: Identity,
-    ends: Option<Ends>,
+    ends: Option<ConnectionAddresses>,
     has_sent_hello: bool,
 }
 
@@ -190,7 +192,7 @@ impl ClientHandshake {
     ) -> Result<Self, HandshakeError> {
         let mut exchange = HandshakeTransport::new(Tls::caller(identity.credential.server())?);
         exchange.tls.take_outgoing_records(&mut exchange.output);
-        let ends = identity.offers_clear.then(|| ends(local, server));
+        let ends = identity.offers_plaintext.then(|| ends(local, server));
         Ok(Self { exchange, identity: identity.clone(), ends, has_sent_hello: false })
     }
 
@@ -227,7 +229,9 @@ impl ClientHandshake {
         }
         let is_due = self.has_sent_hello && header.is_reply();
         match codec::decode::<Welcome>(body) {
-            Ok(welcome) if is_due && (self.ends.is_some() || !welcome.clear) => Ok(Some(welcome)),
+            Ok(welcome) if is_due && (self.ends.is_some() || !welcome.skips_tls) => {
+                Ok(Some(welcome))
+            }
             _ => Err(HandshakeError::Invalid("a reply that doesn't fit the hello")),
         }
     }
@@ -244,7 +248,7 @@ impl ClientHandshake {
 
     /// Returns the TLS state for the rest of the connection, or `None` if it continues without TLS.
     pub fn finish(self, welcome: &Welcome) -> Option<Tls> {
-        (!welcome.clear).then_some(self.exchange.tls)
+        (!welcome.skips_tls).then_some(self.exchange.tls)
     }
 }
 
@@ -280,7 +284,7 @@ impl Port {
     /// Makes the port also accept callers with the secret of a user's session. The server must then
     /// disconnect sessions that have ended (R118).
     #[must_use]
-    pub fn with_passes(self) -> Self {
+    pub fn with_session_secrets(self) -> Self {
         Self { accepts_session_secrets: true, ..self }
     }
 
@@ -341,7 +345,9 @@ impl ServerHandshake {
             Proof::Token(..) => (self.port.accepts_tokens, INVALID_TOKEN),
             Proof::Pass(..) => (self.port.accepts_session_secrets, "wrong pass"),
         };
-        if !is_taken || !hello.is_proved(&self.port.key, &self.exchange.tls.channel_binding()?) {
+        if !is_taken
+            || !hello.is_authenticated(&self.port.key, &self.exchange.tls.channel_binding()?)
+        {
             self.refuse(why);
             return Err(match hello.proof {
                 Proof::Key(_) => HandshakeError::WrongKey,
@@ -384,10 +390,10 @@ impl ServerHandshake {
 
     /// Accepts the hello. Returns the last bytes to send, and the TLS state for the rest of the
     /// connection. With `clear` the connection continues without TLS, and there is no such state.
-    pub fn welcome(mut self, clear: bool) -> Result<(Vec<u8>, Option<Tls>), HandshakeError> {
-        let body = codec::encode(&Welcome { cluster: self.port.cluster, clear });
+    pub fn welcome(mut self, skips_tls: bool) -> Result<(Vec<u8>, Option<Tls>), HandshakeError> {
+        let body = codec::encode(&Welcome { cluster: self.port.cluster, skips_tls });
         self.exchange.send(&self.hello.reply(Status::Ok).with_body(&body).encode(), &body)?;
-        Ok((self.output(), (!clear).then_some(self.exchange.tls)))
+        Ok((self.output(), (!skips_tls).then_some(self.exchange.tls)))
     }
 }
 
@@ -465,7 +471,7 @@ mod tests {
         assert_eq!(hello.expect("proved").role, Role::Client);
         let (reply, _) = server.welcome(false).expect("encrypted");
         let welcome = reply.iter().map(|byte| caller.receive(&[*byte]).expect("valid")).last();
-        assert_eq!(welcome, Some(Some(Welcome { cluster: ClusterId(7), clear: false })));
+        assert_eq!(welcome, Some(Some(Welcome { cluster: ClusterId(7), skips_tls: false })));
     }
 
     #[test]

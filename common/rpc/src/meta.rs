@@ -130,11 +130,11 @@ impl LeaderClientState {
         let voters: Vec<String> =
             text.split(',').filter(|a| !a.is_empty()).map(str::to_owned).collect();
         let mut known = self.known();
-        if there.header.membership() < known.membership {
+        if there.header.membership_index() < known.membership {
             return;
         }
-        if there.header.membership() > known.membership {
-            known.membership = there.header.membership();
+        if there.header.membership_index() > known.membership {
+            known.membership = there.header.membership_index();
             known.next_address_index = 0;
         }
         let before = std::mem::take(&mut known.addresses);
@@ -263,7 +263,11 @@ impl LeaderClient {
     /// Drops the connection if the token file now has another token than the connection used.
     async fn disconnect_if_token_renewed(&self) {
         let mut current = self.inner.current.lock().await;
-        if current.credential.as_ref().is_none_or(|last| last.token() != last.renewed().token()) {
+        if current
+            .credential
+            .as_ref()
+            .is_none_or(|last| last.token() != last.with_reread_token().token())
+        {
             current.leader_hint = current.connection.take().map(|c| c.address().to_owned());
         }
     }
@@ -334,7 +338,7 @@ impl LeaderClient {
         let limit = if alone { CONNECT_TIMEOUT } else { CONNECT_TIMEOUT_WITH_ALTERNATIVES };
         let left = deadline.left().max(BACKOFF_MIN);
         let last = current.credential.as_ref().unwrap_or(&self.inner.identity.credential);
-        let credential = last.renewed();
+        let credential = last.with_reread_token();
         let identity = Identity { credential, ..self.inner.identity.clone() };
         let c = Connection::connect(&address, &identity, left.min(limit)).await?;
         current.credential = Some(identity.credential);
@@ -393,7 +397,8 @@ async fn ping_and_track_voters(
             }
             return;
         };
-        if !changed_now && !connection.is_waiting() && turn % PING_INTERVALS_WHEN_IDLE != 0 {
+        if !changed_now && !connection.has_calls_in_flight() && turn % PING_INTERVALS_WHEN_IDLE != 0
+        {
             continue;
         }
         let Some(alone) = inner.upgrade().map(|i| i.known().addresses.len() <= 1) else { return };

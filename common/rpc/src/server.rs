@@ -163,7 +163,7 @@ struct ConnectionContext<H> {
 impl<H: Handler> ConnectionContext<H> {
     fn record_refused_handshake(&self, address: SocketAddr, reason: &str) {
         self.counters.refused_handshakes.fetch_add(1, Ordering::Relaxed);
-        if let Some(others) = self.counters.refusal_log_limiter.due() {
+        if let Some(others) = self.counters.refusal_log_limiter.try_log() {
             tracing::warn!(%address, reason, others, "handshake refused");
         }
     }

@@ -9,7 +9,7 @@ use crate::error::RpcError;
 use crate::handshake::Identity;
 use crate::meta::LeaderClient;
 use async_recursion::async_recursion as boxed;
-use ebb_metaplane_protocol::shards::{elsewhere, of_request, split};
+use ebb_metaplane_protocol::shards::{elsewhere, shard_of_request, split};
 use ebb_metaplane_protocol::{Op, OpReply, Request, Response};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -112,7 +112,7 @@ impl MetaClient {
             return Box::pin(self.call_each_shard(request, parts, count, timeout)).await;
         }
         let deadline = Instant::now() + timeout;
-        let asked = of_request(request, count);
+        let asked = shard_of_request(request, count);
         let answer = match asked {
             0 => self.first_shard.call_in_doubt(request, timeout).await?,
             _ => self.shard(asked).call_in_doubt(request, timeout).await?,
@@ -172,7 +172,7 @@ impl MetaClient {
             if let Request::Mutate { op, .. } = &mut part {
                 *op = own;
             }
-            let shard = of_request(&part, count);
+            let shard = shard_of_request(&part, count);
             let left = deadline.left();
             let (response, doubt) = self.shard(shard).call_in_doubt(&part, left).await?;
             all.1 |= doubt;

@@ -3,7 +3,7 @@
 //! The halves share the state of TLS. Neither holds its lock during a system call.
 
 use crate::handshake::{ClientHandshake, HANDSHAKE_BYTES_MAX, HandshakeError, Identity, Port};
-use crate::tls::{BATCH_BYTES, Tls};
+use crate::tls::{ENCRYPT_BATCH_BYTES, Tls};
 use bytes::{Buf, Bytes};
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::Hello;
@@ -174,7 +174,7 @@ impl WriteHalf {
                 return Ok(true);
             }
             let mut records = Vec::new();
-            consume_front_bytes(pieces, BATCH_BYTES, |plain| {
+            consume_front_bytes(pieces, ENCRYPT_BATCH_BYTES, |plain| {
                 lock(tls).encrypt(plain, &mut records)?;
                 Ok(plain.iter().map(|slice| slice.len()).sum())
             })?;

@@ -23,7 +23,7 @@ use std::sync::Arc;
 /// Maximum number of bytes that a sender encrypts before it writes them to the socket. This many
 /// bytes fit into the CPU's cache. The limit also bounds the memory that a peer can tie up by not
 /// reading.
-pub const BATCH_BYTES: usize = 128 << 10;
+pub const ENCRYPT_BATCH_BYTES: usize = 128 << 10;
 
 /// What precedes the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410, section 7).
 const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";

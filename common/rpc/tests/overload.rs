@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 /// No step of the runtime takes a second, so only the sum of several shows the overload.
 #[tokio::test]
 async fn the_clock_is_slow_while_the_runtime_is_overloaded() {
-    awake::follow_runtime();
+    awake::tick_from_runtime();
     tokio::task::yield_now().await;
     let (begun, mut crowd) = (awake::Instant::now(), JoinSet::new());
     for _ in 0..10 {

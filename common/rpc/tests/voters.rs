@@ -43,7 +43,7 @@ impl Handler for Server {
             }
             _ => codec::encode(&Response::Session(Ok(SessionReply::Done))).into(),
         };
-        let header = frame.header.reply(Status::Ok).with_membership(membership);
+        let header = frame.header.reply(Status::Ok).with_membership_index(membership);
         Frame::new(header, body, Bytes::new())
     }
 }

@@ -3,7 +3,7 @@
 //! (R138).
 
 use crate::Result;
-use ebb_controller::pods::{self, Claim, Set};
+use ebb_controller::pods::{self, Claim, StatefulSetState};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Event, PersistentVolumeClaim, Pod};
@@ -45,7 +45,7 @@ pub(crate) struct Api {
 
 /// A snapshot of the data nodes' StatefulSet, with its pods and PersistentVolumeClaims by ordinal.
 pub(crate) struct Snapshot {
-    pub(crate) set: Set,
+    pub(crate) set: StatefulSetState,
     metadata: ObjectMeta,
     pods: BTreeMap<u32, ObjectMeta>,
     claims: BTreeMap<u32, ObjectMeta>,
@@ -82,7 +82,7 @@ fn pod(pod: &Pod) -> pods::Pod {
     pods::Pod {
         is_ending: pod.metadata.deletion_timestamp.is_some(),
         unscheduled_ms: since.map_or(0, age_ms).try_into().unwrap_or(0),
-        trouble: unscheduled.and_then(|c| c.message).or(waiting),
+        not_running_reason: unscheduled.and_then(|c| c.message).or(waiting),
     }
 }
 
@@ -107,10 +107,11 @@ impl Api {
         let labels = spec.selector.match_labels.iter().flatten().map(|(k, v)| format!("{k}={v}"));
         let selected = ListParams::default().labels(&Vec::from_iter(labels).join(","));
         let replicas = spec.replicas.unwrap_or(1).try_into()?;
-        let set = Set { name: self.name.clone(), replicas, ..Set::default() };
+        let set =
+            StatefulSetState { name: self.name.clone(), replicas, ..StatefulSetState::default() };
         let mut snapshot =
             Snapshot { set, metadata, pods: BTreeMap::new(), claims: BTreeMap::new() };
-        snapshot.set.written =
+        snapshot.set.replicas_last_written =
             snapshot.annotation(REPLICAS_ANNOTATION).and_then(|text| text.parse().ok());
         for object in with_timeout(self.namespaced_api::<Pod>().list(&selected)).await? {
             if let Some(ordinal) =

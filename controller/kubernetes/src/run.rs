@@ -10,7 +10,7 @@ use ebb_controller::run::{admin, resize, status};
 use ebb_controller::size::Limit;
 use ebb_controller::sizer::{NodeSupply, Sizer};
 use ebb_dataplane_protocol::Medium;
-use ebb_metaplane_protocol::admin::Sizing;
+use ebb_metaplane_protocol::admin::SizingLimits;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus, FsError};
 use ebb_rpc::MetaClient;
 use std::collections::HashMap;
@@ -167,13 +167,16 @@ impl Controller {
             // A cluster at zero nodes wakes up with its last nonzero number of nodes, so set a
             // nonzero number first.
             Some(0) => {
-                vec![AdminCall::SetDesired { nodes: copies }, AdminCall::SetDesired { nodes: 0 }]
+                vec![
+                    AdminCall::SetDesiredNodes { nodes: copies },
+                    AdminCall::SetDesiredNodes { nodes: 0 },
+                ]
             }
-            Some(nodes) => vec![AdminCall::SetDesired { nodes }],
+            Some(nodes) => vec![AdminCall::SetDesiredNodes { nodes }],
             None => {
                 let (nodes, reason) = (copies.max(min).min(max), "the cluster is new".into());
                 let first = is_new.then_some(AdminCall::Resize { nodes, reason });
-                [AdminCall::Size(Sizing { min, max, dry_run: false })]
+                [AdminCall::EnableAutoSizing(SizingLimits { min, max, dry_run: false })]
                     .into_iter()
                     .chain(first)
                     .collect()
@@ -203,7 +206,8 @@ impl Controller {
             own_machines: true,
         };
         let now_ms = self.started_at.elapsed().as_millis() as u64;
-        let Some(desired) = self.sizer.recommend(&status.only(Medium::Device), supply, now_ms)
+        let Some(desired) =
+            self.sizer.recommend(&status.with_only_medium(Medium::Device), supply, now_ms)
         else {
             return Ok(());
         };
@@ -221,7 +225,7 @@ impl Controller {
         let Some(snapshot) = &self.snapshot else { return Ok(LOOP_PAUSE) };
         let (steps, warnings) = (snapshot.set.plan(status), snapshot.set.warnings());
         if warnings != status.controller_warnings {
-            admin(&self.meta, AdminCall::Warn(warnings)).await?;
+            admin(&self.meta, AdminCall::SetWarnings(warnings)).await?;
         }
         let pause = if steps.is_empty() { LOOP_PAUSE } else { BUSY_LOOP_PAUSE };
         for step in steps {
@@ -234,7 +238,7 @@ impl Controller {
             }
             tracing::info!(?step, "carrying out");
             match step {
-                Step::Admin(call @ AdminCall::SetDesired { .. }) => {
+                Step::Admin(call @ AdminCall::SetDesiredNodes { .. }) => {
                     match admin(&self.meta, call).await {
                         // The cluster has refused the number from `kubectl scale`. Report that and
                         // go on: a later iteration scales the StatefulSet back to the cluster's

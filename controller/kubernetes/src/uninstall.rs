@@ -5,7 +5,7 @@ use crate::Result;
 use crate::api::{Api, UNINSTALLING_ANNOTATION};
 use clap::Args;
 use ebb_controller::run::status_within;
-use ebb_metaplane_protocol::job::POD_LABEL;
+use ebb_metaplane_protocol::job::POD_LABEL_PREFIX;
 use ebb_rpc::MetaClient;
 use std::time::{Duration, Instant};
 
@@ -69,7 +69,7 @@ async fn shut_down(meta: &MetaClient, timeout_s: u64) -> Result<()> {
     // cluster was unreachable when they terminated.
     let jobs = ebb_command()?.args(["--json", "job", "list"]).output().await?.stdout;
     for job in serde_json::from_slice::<Vec<serde_json::Value>>(&jobs)? {
-        if let Some(name) = job["name"].as_str().filter(|name| name.starts_with(POD_LABEL)) {
+        if let Some(name) = job["name"].as_str().filter(|name| name.starts_with(POD_LABEL_PREFIX)) {
             // Ignore the exit status: if the job is still there, `ebb down` fails and names it.
             ebb_command()?.args(["job", "end", name]).status().await?;
         }

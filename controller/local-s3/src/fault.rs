@@ -88,7 +88,7 @@ pub struct Faults {
 #[derive(Debug, Default)]
 struct FaultsState {
     faults: Vec<Fault>,
-    struck: u64,
+    injected_count: u64,
 }
 
 impl Faults {
@@ -118,8 +118,8 @@ impl Faults {
     }
 
     /// How many requests got a fault since the start.
-    pub fn struck(&self) -> u64 {
-        self.state().struck
+    pub fn injected_count(&self) -> u64 {
+        self.state().injected_count
     }
 
     /// Returns the fault to inject into this request, if any. Only the first matching rule applies,
@@ -146,7 +146,7 @@ impl Faults {
             }
             None => {}
         }
-        state.struck += 1;
+        state.injected_count += 1;
         Some(kind)
     }
 }
@@ -167,6 +167,6 @@ mod tests {
         assert_eq!(faults.take(Operation::Put, "ax"), Some(FaultKind::SlowDown));
         assert_eq!(faults.take(Operation::Put, "xb"), Some(FaultKind::SlowDown));
         assert_eq!(faults.take(Operation::Put, "x"), None, "used up");
-        assert_eq!((faults.struck(), faults.pending().len()), (2, 0));
+        assert_eq!((faults.injected_count(), faults.pending().len()), (2, 0));
     }
 }

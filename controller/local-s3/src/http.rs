@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use ebb_bucket::Operation;
-use ebb_http::{access::is_form, port::Port};
+use ebb_http::{access::is_form_upload, port::Port};
 use http_body_util::BodyExt;
 use hyper::{
     Method, StatusCode,
@@ -35,7 +35,7 @@ async fn answer(
     service: &S3Service,
     faults: &Faults,
 ) -> Result<HttpResponse, HttpError> {
-    if is_form(request.method(), request.headers()) {
+    if is_form_upload(request.method(), request.headers()) {
         return Ok(error_reply(StatusCode::NOT_IMPLEMENTED));
     }
     let op = operation_of(

@@ -93,7 +93,7 @@ pub struct EmbeddedServer {
     config: ServerConfig,
     local: SocketAddr,
     faults: Faults,
-    replies: Arc<port::Replies>,
+    replies: Arc<port::ReplyCounters>,
     store: Arc<store::Store>,
     stop: watch::Sender<bool>,
     task: JoinHandle<()>,
@@ -133,8 +133,8 @@ impl EmbeddedServer {
             config.access_key.clone(),
             config.secret_key.clone(),
         ));
-        builder.set_access(access::Signed);
-        let replies = Arc::<port::Replies>::default();
+        builder.set_access(access::RequireSignature);
+        let replies = Arc::<port::ReplyCounters>::default();
         let port = http::port(builder.build(), faults.clone());
         let port = port::Port { answer: replies.count(port.answer), ..port };
         let serving = port::serve(listener, port, stopped);
@@ -163,7 +163,7 @@ impl EmbeddedServer {
             .with_credentials(self.config.access_key.clone(), self.config.secret_key.clone())
     }
 
-    pub fn replies(&self) -> Arc<port::Replies> {
+    pub fn replies(&self) -> Arc<port::ReplyCounters> {
         Arc::clone(&self.replies)
     }
 

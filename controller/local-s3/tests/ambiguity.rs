@@ -50,7 +50,7 @@ async fn lost_reply_of_put_is_ambiguous_and_the_nonce_resolves_it() {
         let there = nonce_there(&w.bucket, &key).await;
         assert_eq!(there, happened.then_some(nonce), "{key}");
     }
-    assert_eq!(w.server.faults().struck(), 4, "a mutation is sent once, never retried");
+    assert_eq!(w.server.faults().injected_count(), 4, "a mutation is sent once, never retried");
 }
 
 #[tokio::test]
@@ -156,9 +156,9 @@ async fn reads_are_tried_again_and_not_for_ever() {
         assert!(w.server.faults().pending().is_empty());
     }
     assert!(w.server.faults().add(Fault::every(Operation::Head, FaultKind::InternalError)));
-    let before = w.server.faults().struck();
+    let before = w.server.faults().injected_count();
     is(w.bucket.head("k").await, ErrorKind::Server);
-    assert_eq!(w.server.faults().struck() - before, 4, "read_attempts");
+    assert_eq!(w.server.faults().injected_count() - before, 4, "read_attempts");
 }
 
 #[tokio::test]

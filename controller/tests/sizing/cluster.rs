@@ -100,7 +100,7 @@ pub(crate) fn serve(
         history.push(Sample {
             at_ms: t as u64 * 1000,
             speed: if active == 0 && load > 0.0 { WAKE_LOAD } else { mean(&speeds) },
-            wait: if late_wait { mean(&waits) } else { waits[t] },
+            queue_time_ratio: if late_wait { mean(&waits) } else { waits[t] },
             unevictable_bytes: bytes(trace.keep(before)),
             dirty_bytes: bytes(trace.dirty[before]),
             clean_bytes: bytes(cache),

@@ -2,7 +2,7 @@
 //! in jobs (R90), and forgets the minimum generations of files that have no data here (R96).
 
 use super::{Buffer, Core};
-use ebb_dataplane_protocol::control::JOBS_PERMILLE_MAX;
+use ebb_dataplane_protocol::control::JOB_WRITES_PRESSURE_PERMILLE_MAX;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, MapVersion};
 use ebb_store::StoreStats;
 
@@ -18,7 +18,7 @@ impl<B: Buffer> Core<B> {
     /// the whole device, because a job would then wait until their writers are done.
     pub(crate) fn is_full_for_jobs(&self) -> bool {
         self.now_ms >= self.space.pressure_until_ms
-            && self.store.taken_permille() > JOBS_PERMILLE_MAX
+            && self.store.unevictable_permille() > JOB_WRITES_PRESSURE_PERMILLE_MAX
     }
 
     /// See `CoreStats::pressure_permille`.
@@ -32,7 +32,8 @@ impl<B: Buffer> Core<B> {
     pub(crate) fn request_new_terms(&self) -> Option<(CoreRef, MapVersion)> {
         let settled =
             self.space.forget_scopes_ticket.is_none_or(|ticket| self.store.is_durable(ticket));
-        let me = self.placement.me().filter(|_| settled && self.store.has_many_empty_scopes())?;
+        let me =
+            self.placement.me().filter(|_| settled && self.store.has_many_dataless_inodes())?;
         Some((me, self.placement.version()))
     }
 

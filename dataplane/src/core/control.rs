@@ -12,9 +12,9 @@ use super::upload::PutTask;
 use super::write::waits_for_batch;
 use super::{BUSY_RETRY_AFTER_MS, Buffer, Command, Core, PeerInfo};
 use ebb_dataplane_protocol::control::{
-    BATCH_MAX, Control, ControlReply, FlushDone, SealItem, SealedItem, WindowEntry,
+    Control, ControlReply, DedupEntry, FlushDone, INODES_PER_REQUEST_MAX, SealItem, SealedItem,
 };
-use ebb_dataplane_protocol::replica::Ship;
+use ebb_dataplane_protocol::replica::ReplicationOp;
 use ebb_dataplane_protocol::{
     FileLayout, Generation, Grant, InodeId, MapVersion, PgEpoch, PgId, SignedGrant, Status, codec,
 };
@@ -36,7 +36,7 @@ pub(crate) enum Step {
     Forget(InodeId),
     Drop(Scope),
     EvictClean(Vec<InodeId>),
-    TakeWindows(PgId, PgEpoch, Vec<WindowEntry>),
+    TakeWindows(PgId, PgEpoch, Vec<DedupEntry>),
     Freeze(PgId, PgEpoch),
     ReleasePg(PgId, PgEpoch),
     DiscardPg(PgId, PgEpoch, bool),
@@ -55,13 +55,13 @@ impl Step {
 
     /// Returns the message that replicates this step to the other members of its placement group,
     /// if the step is replicated.
-    fn replication_message(&self) -> Option<(PgId, Ship)> {
+    fn replication_message(&self) -> Option<(PgId, ReplicationOp)> {
         Some(match self {
-            Step::Seal(scope, g) => (scope.pg, Ship::Seal(scope.inode, *g)),
-            Step::FlushDone(pg, done) => (*pg, Ship::FlushDone(*done)),
-            Step::FlushAborted(scope, g) => (scope.pg, Ship::FlushAborted(scope.inode, *g)),
+            Step::Seal(scope, g) => (scope.pg, ReplicationOp::Seal(scope.inode, *g)),
+            Step::FlushDone(pg, done) => (*pg, ReplicationOp::FlushDone(*done)),
+            Step::FlushAborted(scope, g) => (scope.pg, ReplicationOp::FlushAborted(scope.inode, *g)),
             Step::Layout(u) => {
-                let layout = Ship::Layout {
+                let layout = ReplicationOp::Layout {
                     inode: u.scope.inode,
                     version: u.version,
                     content: u.base.content,
@@ -70,9 +70,9 @@ impl Step {
                 };
                 (u.scope.pg, layout)
             }
-            Step::Drop(scope) => (scope.pg, Ship::Drop(scope.inode)),
-            Step::TakeWindows(pg, _, entries) => (*pg, Ship::Windows(entries.clone())),
-            Step::Freeze(pg, epoch) => (*pg, Ship::Freeze(*epoch)),
+            Step::Drop(scope) => (scope.pg, ReplicationOp::Drop(scope.inode)),
+            Step::TakeWindows(pg, _, entries) => (*pg, ReplicationOp::Windows(entries.clone())),
+            Step::Freeze(pg, epoch) => (*pg, ReplicationOp::Freeze(*epoch)),
             Step::Install(..)
             | Step::Forget(_)
             | Step::EvictClean(_)
@@ -153,7 +153,7 @@ impl<B: Buffer> Core<B> {
             Control::DropInodes(_, v) | Control::EvictClean(v) => v.len(),
             _ => 1,
         };
-        if count > BATCH_MAX {
+        if count > INODES_PER_REQUEST_MAX {
             return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
         }
         let by_map = match &control {
@@ -706,13 +706,13 @@ impl<B: Buffer> Core<B> {
         // If the metadata leader repeats a seal after the flush is done, the store no longer has
         // the seal, and the result lists no dirty data.
         let scopes = self.scopes_led_here(item.inode).into_iter();
-        let (mut extents, mut high_water) = (Vec::new(), 0);
+        let (mut extents, mut written_end_offset) = (Vec::new(), 0);
         for sealed in scopes.filter_map(|scope| self.store.sealed(scope, item.generation)) {
             extents.extend(sealed.extents);
-            high_water = high_water.max(sealed.high_water);
+            written_end_offset = written_end_offset.max(sealed.high_water);
         }
         extents.sort_unstable_by_key(|e| e.start);
-        SealedItem { inode: item.inode, generation: item.generation, extents, high_water }
+        SealedItem { inode: item.inode, generation: item.generation, extents, written_end_offset }
     }
 
     /// Retries once each control task whose current step had to wait.

@@ -338,7 +338,7 @@ impl<B: Buffer> Core<B> {
 
     /// Whether a waiting write can continue now. The caller should then call [`Core::end_turn`]
     /// without sleeping.
-    pub fn has_ready_work(&self) -> bool {
+    pub fn has_runnable_write(&self) -> bool {
         self.retry_waiting_writes && !self.waiting_writes.is_empty()
     }
 
@@ -373,8 +373,8 @@ impl<B: Buffer> Core<B> {
     }
 
     /// Whether the node's lease to serve requests is still valid at `now_ms`.
-    pub fn lease_lives(&self, now_ms: u64) -> bool {
-        self.placement.lease_lives(now_ms)
+    pub fn is_lease_valid(&self, now_ms: u64) -> bool {
+        self.placement.is_lease_valid(now_ms)
     }
 
     /// Moves the expiry of the node's lease `ms` earlier. The caller does this after a stall of the
@@ -450,7 +450,7 @@ impl<B: Buffer> Core<B> {
         }
         let allowed = match r.header.opcode {
             Opcode::Ping => true,
-            Opcode::Present | Opcode::Read | Opcode::Write => r.peer.role == Role::Client,
+            Opcode::PresentGrant | Opcode::Read | Opcode::Write => r.peer.role == Role::Client,
             // Control requests come from the metadata plane. Operators' tools may send only the
             // request for counters.
             Opcode::Control => match r.peer.role {
@@ -469,7 +469,7 @@ impl<B: Buffer> Core<B> {
             return self.io.refuse(reply_to, Refusal::of(Status::Forbidden));
         }
         match r.header.opcode {
-            Opcode::Present => self.handle_present_grant(reply_to, r.peer, &r.body),
+            Opcode::PresentGrant => self.handle_present_grant(reply_to, r.peer, &r.body),
             Opcode::Read => self.read(reply_to, r.peer, &r.body),
             Opcode::Write => self.write(reply_to, r.peer, &r.body, r.payload),
             Opcode::Control => self.handle_control_request(reply_to, &r.body),

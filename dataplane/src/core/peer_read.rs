@@ -24,7 +24,7 @@ use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::data::{PeerRead, decode_checksums, encode_checksums};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
-    Backing, CHUNK_BYTES, ClusterMap, CoreRef, FileLayout, Header, Opcode, PgId, Status,
+    BackingObject, CHUNK_BYTES, ClusterMap, CoreRef, FileLayout, Header, Opcode, PgId, Status,
 };
 use ebb_store::BLOCK;
 use std::collections::VecDeque;
@@ -87,7 +87,7 @@ impl<B: Buffer> Filler<'_, B> {
         fill.has_asked_former_primary = true;
         let peer = former.core;
         let bytes = fill.blocks.len() * BLOCK;
-        let valid_bytes = fill.layout.backing.as_ref().map_or(0, Backing::valid_bytes);
+        let valid_bytes = fill.layout.backing.as_ref().map_or(0, BackingObject::valid_bytes);
         let header = Header {
             pg,
             inode,
@@ -201,7 +201,7 @@ impl<B: Buffer> Core<B> {
             return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
         };
         let blocks = h.offset / block..(h.offset + h.length) / block;
-        let backing = Backing {
+        let backing = BackingObject {
             key: String::new(),
             etag: String::new(),
             length: ask.valid_bytes,

@@ -172,7 +172,7 @@ impl Placement {
     pub(crate) fn led_groups_of_file(&self, inode: InodeId, limit: u64) -> Vec<PgId> {
         let Some(map) = &self.map else { return Vec::new() };
         let own = |pg: &PgId| self.epoch_if_primary(*pg).is_some();
-        let stripes = StripeIndex::count_for(limit);
+        let stripes = StripeIndex::count_for_bytes(limit);
         let many = map.pgs.len() * 4;
         // A file with this many stripes is in nearly every placement group, so skip the
         // computation. Returning too many groups is harmless.
@@ -187,7 +187,7 @@ impl Placement {
         held
     }
 
-    pub(crate) fn lease_lives(&self, now_ms: u64) -> bool {
+    pub(crate) fn is_lease_valid(&self, now_ms: u64) -> bool {
         now_ms < self.lease_until_ms
     }
 
@@ -237,7 +237,7 @@ impl Placement {
         if pg != claim.pg || entry.epoch != claim.epoch || !own || released {
             return Err(Refusal { needs_map_refresh: released, ..Refusal::of(Status::StaleEpoch) });
         }
-        if !self.lease_lives(now_ms) {
+        if !self.is_lease_valid(now_ms) {
             return Err(Refusal::after(Status::NoLease, NO_LEASE_RETRY_AFTER_MS));
         }
         if write && entry.members.len() < usize::from(entry.min_in_sync) {
@@ -318,7 +318,7 @@ mod tests {
         p.update(ME, map(5, 2, OTHER, false), 5000);
         p.update(ME, map(4, 1, ME, false), 100);
         assert_eq!(p.version(), MapVersion(5));
-        assert!(p.lease_lives(4999));
+        assert!(p.is_lease_valid(4999));
         assert_eq!(status(&p, claim(1, 4), false, 0), Status::StaleEpoch);
     }
 

@@ -10,7 +10,7 @@
 use super::pending::Pending;
 use super::{Buffer, Command, Core, Purpose};
 use ebb_dataplane_protocol::checksum::crc32c;
-use ebb_store::{BLOCK, ScrubAt, ScrubPiece};
+use ebb_store::{BLOCK, ScrubPiece, ScrubPosition};
 
 /// How many bytes a core scrubs per second by default: 1 TiB in three days.
 pub const SCRUB_BYTES_PER_S: u64 = 4 << 20;
@@ -26,7 +26,7 @@ pub(crate) struct Scrub {
     /// Number of bytes that the rate limit allows the scrub to read now.
     budget_bytes: u64,
     budget_updated_at_ms: u64,
-    position: ScrubAt,
+    position: ScrubPosition,
     has_read_in_flight: bool,
     /// Whether the current blocks failed their checksums at the first read, and are being read a
     /// second time.
@@ -73,7 +73,7 @@ impl<B: Buffer> Core<B> {
         let s = &mut self.scrub;
         self.stats.scrub_passes += 1;
         self.stats.damaged_blocks = std::mem::take(&mut s.damaged_dirty_blocks);
-        s.position = ScrubAt::default();
+        s.position = ScrubPosition::default();
         s.rest_until_ms = self.now_ms.saturating_add(self.limits.scrub_rest_ms);
     }
 

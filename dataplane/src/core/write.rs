@@ -18,7 +18,7 @@ use super::{BUSY_RETRY_AFTER_MS, Buffer, BufferWaiter, Command, Core, PeerInfo, 
 use ebb_dataplane_protocol::checksum::{block_pieces, crc32c};
 use ebb_dataplane_protocol::data::{DataContext, WriteReply, decode_checksums};
 use ebb_dataplane_protocol::header::FLAG_JOB;
-use ebb_dataplane_protocol::replica::{Ship, ShippedWrite};
+use ebb_dataplane_protocol::replica::{ReplicatedWrite, ReplicationOp};
 use ebb_dataplane_protocol::{FileLayout, Generation, PgId, RequestId, Status};
 use ebb_store::{BLOCK, EdgeSource, PieceSource, WaitFor, WriteError, WriteOp, WritePlan};
 use std::sync::Arc;
@@ -508,7 +508,7 @@ impl<B: Buffer> Core<B> {
         let pg = self.store.scope_of(op.inode, op.chunk).pg;
         let Some(data) = data.filter(|_| self.replication.leads(pg)) else { return };
         let bytes = crcs.len() * BLOCK;
-        let ship = Ship::Write(ShippedWrite {
+        let ship = ReplicationOp::Write(ReplicatedWrite {
             inode: op.inode,
             chunk: op.chunk,
             offset: op.offset,

@@ -46,7 +46,7 @@ pub(crate) struct LastS3Error {
 
 impl LastS3Error {
     fn record_error(&self, error: String) {
-        if let Some(left_out) = self.log_limiter.due() {
+        if let Some(left_out) = self.log_limiter.try_log() {
             tracing::warn!(error, left_out, "an S3 request failed");
         }
         *self.error_and_time_ms.lock().unwrap_or_else(PoisonError::into_inner) =

@@ -97,7 +97,7 @@ pub(crate) async fn fetch(
     Err(match error.kind {
         ErrorKind::Corrupt => FetchError::Damaged,
         ErrorKind::Archived => FetchError::Archived,
-        _ if error.is_lasting() => FetchError::Refused,
+        _ if error.is_permanent() => FetchError::Refused,
         _ => FetchError::Unavailable,
     })
 }
@@ -111,7 +111,7 @@ pub(crate) async fn store(
 ) -> StoreOutcome {
     let result = match work {
         Work::Put { key, body, metadata, condition, expires_s } => {
-            let bucket = bucket.until(expires_s);
+            let bucket = bucket.with_expiry(expires_s);
             let metadata = metadata.into_iter().collect();
             let put = bucket.put(&key, upload_body_of(body), &metadata, &(&condition).into()).await;
             put.map(|etag| (etag, Vec::new()))

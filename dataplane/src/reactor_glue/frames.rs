@@ -109,7 +109,7 @@ impl Glue {
         let Some(conn) = self.conns.get(&key) else { return };
         let peer = conn.peer;
         self.core.stats.refused_frames += 1;
-        if let Some(others) = self.refusal_log_limiter.due() {
+        if let Some(others) = self.refusal_log_limiter.try_log() {
             let core = self.core_index;
             tracing::warn!(core, %peer, why, others, "connection closed after a bad frame");
         }

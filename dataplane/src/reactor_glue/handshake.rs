@@ -35,7 +35,7 @@ impl Glue {
         };
         let Some(conn) = self.conns.get_mut(&key).filter(|c| !c.is_closing) else { return };
         let clear =
-            self.net.endpoints(id).is_some_and(|here| hello.may_go_clear(&here, self.encrypt));
+            self.net.endpoints(id).is_some_and(|here| hello.may_skip_tls(&here, self.encrypt));
         if !self.net.welcome(id, clear) {
             return self.close_conn(key);
         }
@@ -79,7 +79,7 @@ impl Glue {
         match (hello.role, hello.peer) {
             (Role::Node, Some(peer)) => {
                 let CoreIdentity { me, store, .. } = self.identity;
-                if (peer.to, peer.to_store) == (me, store) {
+                if (peer.to, peer.callee_store_id) == (me, store) {
                     Ok(Some(peer))
                 } else {
                     let CoreRef { node, core } = me;
@@ -101,7 +101,7 @@ impl Glue {
         self.core.stats.refused_handshakes += 1;
         // Don't log a peer that just closed the connection: health checks do that all the time.
         if !matches!(why, HandshakeError::Closed)
-            && let Some(others) = self.refusal_log_limiter.due()
+            && let Some(others) = self.refusal_log_limiter.try_log()
         {
             let core = self.core_index;
             tracing::warn!(core, peer = %conn.peer, %why, others, "handshake refused");

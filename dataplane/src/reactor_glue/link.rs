@@ -240,14 +240,20 @@ pub(crate) struct CoreIdentity {
 
 impl CoreIdentity {
     /// The identity that this core sends in its hello to another core.
-    pub(super) fn identity(&self, to: CoreRef, channel: Channel, to_store: u128) -> Identity {
-        let peer = PeerHello { from: self.me, store: self.store, boot: self.boot, to, to_store };
+    pub(super) fn identity(
+        &self,
+        to: CoreRef,
+        channel: Channel,
+        callee_store_id: u128,
+    ) -> Identity {
+        let peer =
+            PeerHello { from: self.me, store: self.store, boot: self.boot, to, callee_store_id };
         Identity {
             cluster: self.cluster,
             node: self.me.node,
             lane: channel as u32,
             peer: Some(peer),
-            offers_clear: true,
+            offers_plaintext: true,
             ..Identity::new(self.key.clone(), Role::Node)
         }
     }

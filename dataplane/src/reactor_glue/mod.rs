@@ -222,7 +222,7 @@ impl Glue {
         let glue = Self {
             core_index: setup.core_index,
             net: Net::new(reactor),
-            port: Port::new(key.clone(), cluster).with_passes(),
+            port: Port::new(key.clone(), cluster).with_session_secrets(),
             sessions: Arc::default(),
             encrypt: setup.encrypt,
             core,
@@ -292,7 +292,7 @@ impl Glue {
     }
 
     fn read_clock(&mut self) {
-        let stalled_ms = (awake::stalled().as_millis() as u64).max(self.stalled_ms);
+        let stalled_ms = (awake::total_stall_time().as_millis() as u64).max(self.stalled_ms);
         // `now_ms` leaves out stalls of the process, but the lease expires in real time. Shorten
         // the lease by the new stall time, so that the core never serves past its expiry (I5).
         self.core.shorten_lease(stalled_ms - self.stalled_ms);
@@ -302,7 +302,7 @@ impl Glue {
 
     fn sleep_timeout(&self) -> Duration {
         let peers = self.peers.wake_at_ms().saturating_sub(self.now_ms).max(1);
-        let ms = if self.core.has_ready_work() || self.peers.has_answers() {
+        let ms = if self.core.has_runnable_write() || self.peers.has_answers() {
             0
         } else if !self.deferred_commands.is_empty() {
             1

@@ -199,7 +199,7 @@ fn server(
             let (s, hello) = Stream::accept(s, &Port::new(key(), CLUSTER), false).expect("greeted");
             let peer = hello.peer.expect("a core");
             assert_eq!((hello.role, peer.from, peer.to), (Role::Node, ME, OTHER));
-            assert_eq!((peer.store, peer.boot, peer.to_store), (1, 2, 0xbeef));
+            assert_eq!((peer.store, peer.boot, peer.callee_store_id), (1, 2, 0xbeef));
             script(n, s);
         }
     });

@@ -66,7 +66,7 @@ impl Allocator {
     /// Reserves the free regions from block `first` of the data area on for the zero-filling
     /// thread. They are allocated only when that thread has written them, or when no other block is
     /// free.
-    pub(crate) fn leave_unwritten(
+    pub(crate) fn reserve_for_zero_fill(
         &mut self,
         first: u32,
         with: impl FnOnce(Range<usize>) -> Unwritten,
@@ -334,10 +334,10 @@ mod tests {
                 assert!(a.mark_used(BlockRun { start: 3 * REGION_BLOCKS + 7, blocks: 2 }));
                 (given, first) = (2, 5 * REGION_BLOCKS + 9);
                 let up_to_the_first_in_use =
-                    a.leave_unwritten(REGION_BLOCKS + 1, new).expect("two");
+                    a.reserve_for_zero_fill(REGION_BLOCKS + 1, new).expect("two");
                 assert_eq!(up_to_the_first_in_use.left(), 2 * u64::from(REGION_BLOCKS) * 4096);
             }
-            let shared = a.leave_unwritten(first, new).expect("free regions");
+            let shared = a.reserve_for_zero_fill(first, new).expect("free regions");
             let (mut writing, mut refused): (Option<Range<u64>>, _) = (None, 0);
             while given < blocks {
                 if random(3) == 0 {
@@ -372,7 +372,8 @@ mod tests {
         (0..REGION_BLOCKS / 2)
             .for_each(|i| assert!(a.mark_used(BlockRun { start: 2 * i, blocks: 1 })));
         let bytes = 0..8 * u64::from(REGION_BLOCKS) * 4096;
-        let shared = a.leave_unwritten(REGION_BLOCKS, |r| Unwritten::new(bytes, r)).expect("free");
+        let shared =
+            a.reserve_for_zero_fill(REGION_BLOCKS, |r| Unwritten::new(bytes, r)).expect("free");
         let left = shared.left();
         assert_eq!(total_blocks(&a.alloc(3).expect("in pieces")), 3);
         assert_eq!(shared.left(), left);

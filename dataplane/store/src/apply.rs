@@ -4,10 +4,10 @@
 use crate::extent::{BlockRun, Extent, ExtentList, Origin};
 use crate::index::{Chunk, Index, Inode, Pin};
 use crate::record::{BlockMove, CopyList, FillRecord, Record, WriteRecord};
-use crate::types::{BLOCK, SEALS_MAX, Scope};
+use crate::types::{BLOCK, SEALS_PER_INODE_MAX, Scope};
 use crate::window::AppliedWrite;
 use ebb_dataplane_protocol::control::FlushDone;
-use ebb_dataplane_protocol::replica::CopiedScope;
+use ebb_dataplane_protocol::replica::CopiedInodeState;
 use ebb_dataplane_protocol::{
     ChunkIndex, ContentId, Generation, InodeId, LayoutVersion, PendingTruncate, PgEpoch, PgId,
 };
@@ -156,7 +156,8 @@ impl Index {
         self.raise_min_generation(scope, g.next());
         // Ignore the seal if this write generation is sealed already, or if the inode has too many
         // seals. Only a forged journal has too many, and a checkpoint could not hold them.
-        let done = |i: &Inode| i.seals().len() > SEALS_MAX || i.seals().iter().any(|s| s.0 == g);
+        let done =
+            |i: &Inode| i.seals().len() > SEALS_PER_INODE_MAX || i.seals().iter().any(|s| s.0 == g);
         if self.inodes.get(&scope).is_some_and(done) {
             return;
         }
@@ -314,14 +315,14 @@ impl Index {
         });
     }
 
-    fn apply_copy_scope(&mut self, pg: PgId, state: &CopiedScope) {
+    fn apply_copy_scope(&mut self, pg: PgId, state: &CopiedInodeState) {
         let scope = Scope { inode: state.inode, pg };
         let inode = self.inode_mut(scope);
         (inode.min_generation, inode.layout) = (state.min_generation, state.layout);
         self.set_content(scope, state.content);
         self.change_seals_and_marks(scope, |x| {
             x.seals.clone_from(&state.seals);
-            x.marks.clone_from(&state.marks);
+            x.marks.clone_from(&state.written_end_offsets);
         });
         // Drop clean data that is left from this core's earlier membership in the placement group.
         // A repeated `FlushDone` would mark that data as part of the new S3 object, although it
@@ -413,7 +414,7 @@ impl Index {
     }
 
     fn forget_empty_scopes(&mut self) {
-        let empty_scopes = self.inodes.iter().filter(|(_, i)| i.is_empty_scope());
+        let empty_scopes = self.inodes.iter().filter(|(_, i)| i.has_no_data_or_seals());
         let empty_scopes: Vec<Scope> = empty_scopes.map(|(scope, _)| *scope).collect();
         empty_scopes.into_iter().for_each(|scope| self.remove_inode(scope));
     }
@@ -479,7 +480,7 @@ mod tests {
         for g in 1..300 {
             index.apply(&Record::Seal { scope, generation: Generation(g) }, g);
         }
-        assert_eq!(index.inodes[&scope].seals().len(), SEALS_MAX + 1);
+        assert_eq!(index.inodes[&scope].seals().len(), SEALS_PER_INODE_MAX + 1);
         assert_eq!(index.inodes[&scope].min_generation, Generation(300));
     }
 }

@@ -10,7 +10,7 @@ use crate::index::Inode;
 use crate::record::Record;
 use crate::store::Store;
 use crate::types::*;
-use ebb_dataplane_protocol::control::{BATCH_MAX, FlushDone, PgHolding};
+use ebb_dataplane_protocol::control::{FlushDone, INODES_PER_REQUEST_MAX, PgDirtyState};
 use ebb_dataplane_protocol::grant::PENDING_TRUNCATES_MAX;
 use ebb_dataplane_protocol::*;
 
@@ -91,7 +91,9 @@ impl Store {
         let pending = self.pending_controls.get(&scope).map(|h| (h.pending_records, h.last_ticket));
         match (known, pending) {
             (true, None) => return Ok(None),
-            (false, _) if seals.len() + pending.map_or(0, |p| p.0 as usize) >= SEALS_MAX => {
+            (false, _)
+                if seals.len() + pending.map_or(0, |p| p.0 as usize) >= SEALS_PER_INODE_MAX =>
+            {
                 return if pending.is_some() {
                     Err(ControlError::Wait(WaitFor::Control))
                 } else {
@@ -255,12 +257,12 @@ impl Store {
     }
     /// Whether the store has no durable data, seal or record of unflushed writes for this inode in
     /// this placement group.
-    pub fn is_empty_scope(&self, scope: Scope) -> bool {
-        self.index.inodes.get(&scope).is_none_or(Inode::is_empty_scope)
+    pub fn has_no_data_or_seals(&self, scope: Scope) -> bool {
+        self.index.inodes.get(&scope).is_none_or(Inode::has_no_data_or_seals)
     }
     /// Whether the entries of inodes without data take too much of the index, on the device or in
     /// RAM.
-    pub fn has_many_empty_scopes(&self) -> bool {
+    pub fn has_many_dataless_inodes(&self) -> bool {
         let empty_scopes = self.index.counters.empty_scopes * EMPTY_SCOPES_INDEX_DIVISOR;
         // Compare with half of the index space on the device, because the other half is reserved
         // for extents that are pinned for flushes.
@@ -358,14 +360,19 @@ impl Store {
     }
     /// Returns how much dirty and pinned data the store has of a placement group, and whether the
     /// group is frozen.
-    pub fn pg_status(&self, pg: PgId) -> PgHolding {
+    pub fn pg_status(&self, pg: PgId) -> PgDirtyState {
         let Some(state) = self.index.pgs.get(usize::from(pg.0)) else {
-            return PgHolding::default();
+            return PgDirtyState::default();
         };
-        PgHolding {
+        PgDirtyState {
             dirty_bytes: state.dirty_blocks * BLOCK as u64,
             pins: state.pinned_chunks_by_inode.len() as u64,
-            dirty_inodes: state.dirty_chunks_by_inode.keys().take(BATCH_MAX).copied().collect(),
+            dirty_inodes: state
+                .dirty_chunks_by_inode
+                .keys()
+                .take(INODES_PER_REQUEST_MAX)
+                .copied()
+                .collect(),
             frozen: self.frozen(pg).is_some(),
         }
     }

@@ -219,7 +219,7 @@ impl Inode {
     }
     /// Whether the inode has no data in this placement group, so that its entry holds only a
     /// minimum write generation, a layout version and a content id.
-    pub(crate) fn is_empty_scope(&self) -> bool {
+    pub(crate) fn has_no_data_or_seals(&self) -> bool {
         self.chunks == 0 && self.extra.is_none()
     }
     pub(crate) fn extra_mut(&mut self) -> &mut InodeExtra {
@@ -408,7 +408,7 @@ impl Index {
     fn change_inode(&mut self, id: Scope, f: impl FnOnce(&mut Inode)) {
         let measure = |i: &Inode| {
             let encoded = 16 * (i.seals().len() + i.marks().len()) as u64;
-            (encoded, crate::memory::inode_heap_bytes(i), u64::from(i.is_empty_scope()))
+            (encoded, crate::memory::inode_heap_bytes(i), u64::from(i.has_no_data_or_seals()))
         };
         let inode = self.inode_mut(id);
         let before = measure(inode);
@@ -571,7 +571,7 @@ impl Index {
     /// Removes an inode's index entry if it has no data, no seal and no minimum write generation to
     /// remember.
     pub(crate) fn remove_if_unused(&mut self, id: Scope) {
-        let idle = |i: &Inode| i.is_empty_scope() && i.min_generation == Generation(0);
+        let idle = |i: &Inode| i.has_no_data_or_seals() && i.min_generation == Generation(0);
         if self.inodes.get(&id).is_some_and(idle) {
             self.remove_inode(id);
         }

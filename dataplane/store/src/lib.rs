@@ -61,7 +61,7 @@ mod write;
 pub use device::{AlignedBuf, DeviceWrite, OpenDevice};
 pub use error::*;
 pub use geometry::{Geometry, Identity};
-pub use read::{ScrubAt, ScrubPiece};
+pub use read::{ScrubPiece, ScrubPosition};
 pub use recovery::{format, format_device, identify};
 pub use replica::{ChunkCopy, Staged};
 pub use store::{MEMORY_BYTES_DEFAULT, Store};

@@ -10,7 +10,7 @@ use std::ops::Range;
 /// How far a scrub (the background check of all checksums) has come in the index. The default value
 /// is the beginning.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ScrubAt {
+pub struct ScrubPosition {
     key: ChunkKey,
     /// The index of the extent, within the chunk, at which the scrub continues.
     extent: usize,
@@ -31,7 +31,7 @@ pub struct ScrubPiece {
     /// Whether the blocks are dirty, so that S3 has no copy of them.
     pub dirty: bool,
     /// Where the scrub continues.
-    pub next: ScrubAt,
+    pub next: ScrubPosition,
     /// Keeps the blocks from being reused.
     pub guard: ReadGuard,
 }
@@ -90,7 +90,7 @@ impl Store {
     /// Returns the next blocks, at most `blocks`, that the scrub should read and compare with their
     /// checksums. `None`: the pass over the index is complete. Release the returned guard when the
     /// blocks are read.
-    pub fn plan_scrub(&mut self, at: ScrubAt, blocks: u32) -> Option<ScrubPiece> {
+    pub fn plan_scrub(&mut self, at: ScrubPosition, blocks: u32) -> Option<ScrubPiece> {
         let (inode, chunk, extent, piece) =
             self.index.chunks.range(at.key..).find_map(|(key, c)| {
                 let (skip, from) = if *key == at.key { (at.extent, at.block) } else { (0, 0) };
@@ -106,7 +106,7 @@ impl Store {
                 Some((key.0, key.1, found.0, found.1))
             })?;
         let (offset, crcs, dirty, block) = piece;
-        let next = ScrubAt { key: (inode, chunk), extent, block };
+        let next = ScrubPosition { key: (inode, chunk), extent, block };
         Some(ScrubPiece { inode, chunk, offset, crcs, dirty, next, guard: self.new_read_guard() })
     }
 

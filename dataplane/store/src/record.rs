@@ -6,10 +6,10 @@
 
 use crate::codec::{Put, Reader};
 use crate::extent::{BlockRun, Extent, ExtentList};
-use crate::types::{CHUNK_BLOCKS, SEALS_MAX, Scope, WINDOW_PAGE};
-use ebb_dataplane_protocol::control::{FlushDone, WindowEntry};
+use crate::types::{CHUNK_BLOCKS, SEALS_PER_INODE_MAX, Scope, WINDOW_PAGE};
+use ebb_dataplane_protocol::control::{DedupEntry, FlushDone};
 use ebb_dataplane_protocol::grant::PENDING_TRUNCATES_MAX;
-use ebb_dataplane_protocol::replica::CopiedScope;
+use ebb_dataplane_protocol::replica::CopiedInodeState;
 use ebb_dataplane_protocol::{
     ChunkIndex, ContentId, Generation, InodeId, LayoutVersion, NodeId, PendingTruncate, PgEpoch,
     PgId, Sequence, SessionId,
@@ -133,7 +133,7 @@ pub(crate) enum Record {
     Windows {
         pg: PgId,
         epoch: PgEpoch,
-        entries: Vec<WindowEntry>,
+        entries: Vec<DedupEntry>,
     },
     /// Installs a chunk's dirty extents, or its pinned extents of one write generation, copied from
     /// another core.
@@ -142,7 +142,7 @@ pub(crate) enum Record {
     /// seals), copied from another core.
     CopyScope {
         pg: PgId,
-        state: CopiedScope,
+        state: CopiedInodeState,
     },
 }
 
@@ -159,7 +159,7 @@ pub(crate) struct CopyList {
     pub(crate) pins_left: Option<Vec<Generation>>,
     /// The deduplication entries of the writes that were applied to the chunk. Set only in the last
     /// record of a chunk's copy.
-    pub(crate) windows: Option<Vec<WindowEntry>>,
+    pub(crate) windows: Option<Vec<DedupEntry>>,
 }
 
 fn put_runs(out: &mut Vec<u8>, runs: &[BlockRun], crcs: &[u32]) {
@@ -184,19 +184,26 @@ fn get_scope(r: &mut Reader<'_>) -> Option<Scope> {
     Some(Scope { inode, pg: PgId(u16::try_from(r.u64()?).ok()?) })
 }
 
-fn put_window_entry(out: &mut Vec<u8>, e: &WindowEntry) {
-    [e.session.0, e.below.0, e.sequence.0, e.generation.0, e.inode.0]
+fn put_window_entry(out: &mut Vec<u8>, e: &DedupEntry) {
+    [e.session.0, e.answered_below_sequence.0, e.sequence.0, e.generation.0, e.inode.0]
         .iter()
         .for_each(|v| out.u64(*v));
     out.u32(e.chunk.0);
     out.u32(0);
 }
 
-fn get_window_entry(r: &mut Reader<'_>) -> Option<WindowEntry> {
-    let (session, below) = (SessionId(r.u64()?), Sequence(r.u64()?));
+fn get_window_entry(r: &mut Reader<'_>) -> Option<DedupEntry> {
+    let (session, answered_below_sequence) = (SessionId(r.u64()?), Sequence(r.u64()?));
     let (sequence, generation) = (Sequence(r.u64()?), Generation(r.u64()?));
     let (inode, chunk) = (InodeId(r.u64()?), ChunkIndex(r.u32()?));
-    (r.u32()? == 0).then_some(WindowEntry { session, below, sequence, generation, inode, chunk })
+    (r.u32()? == 0).then_some(DedupEntry {
+        session,
+        answered_below_sequence,
+        sequence,
+        generation,
+        inode,
+        chunk,
+    })
 }
 
 fn get_runs(r: &mut Reader<'_>) -> Option<(Vec<BlockRun>, Box<[u32]>)> {
@@ -375,8 +382,8 @@ impl Record {
                     .iter()
                     .for_each(|v| out.u64(*v));
                 out.u32(state.seals.len() as u32);
-                out.u32(state.marks.len() as u32);
-                for (g, v) in state.seals.iter().chain(&state.marks) {
+                out.u32(state.written_end_offsets.len() as u32);
+                for (g, v) in state.seals.iter().chain(&state.written_end_offsets) {
                     out.u64(g.0);
                     out.u64(*v);
                 }
@@ -538,15 +545,22 @@ impl Record {
                 let Scope { inode, pg } = get_scope(r)?;
                 let (min_generation, layout, content) =
                     (generation(r)?, LayoutVersion(r.u64()?), ContentId(r.u64()?));
-                let (seals, marks) = (r.u32()?, r.u32()?);
-                if seals as usize > SEALS_MAX + 1 || marks > 16 {
+                let (seals, written_end_offsets) = (r.u32()?, r.u32()?);
+                if seals as usize > SEALS_PER_INODE_MAX + 1 || written_end_offsets > 16 {
                     return None;
                 }
                 let mut list = |n: u32| -> Option<Vec<(Generation, u64)>> {
                     (0..n).map(|_| Some((generation(r)?, r.u64()?))).collect()
                 };
-                let (seals, marks) = (list(seals)?, list(marks)?);
-                let state = CopiedScope { inode, min_generation, layout, content, seals, marks };
+                let (seals, written_end_offsets) = (list(seals)?, list(written_end_offsets)?);
+                let state = CopiedInodeState {
+                    inode,
+                    min_generation,
+                    layout,
+                    content,
+                    seals,
+                    written_end_offsets,
+                };
                 Record::CopyScope { pg, state }
             }
             _ => return None,
@@ -632,9 +646,9 @@ mod tests {
             Record::Windows {
                 pg: PgId(1),
                 epoch: PgEpoch(2),
-                entries: vec![WindowEntry {
+                entries: vec![DedupEntry {
                     session: SessionId(2),
-                    below: Sequence(3),
+                    answered_below_sequence: Sequence(3),
                     sequence: Sequence(4),
                     generation,
                     inode,
@@ -658,13 +672,13 @@ mod tests {
             }),
             Record::CopyScope {
                 pg,
-                state: CopiedScope {
+                state: CopiedInodeState {
                     inode,
                     min_generation: generation,
                     layout: LayoutVersion(1),
                     content: ContentId(2),
                     seals: vec![(generation, 3)],
-                    marks: vec![(generation, 4)],
+                    written_end_offsets: vec![(generation, 4)],
                 },
             },
         ];

@@ -12,8 +12,8 @@ use crate::record::{COPY_WINDOW_ENTRIES_MAX, CopyList, Record};
 use crate::store::Store;
 use crate::types::*;
 use crate::write::{RECORD_PAGES_MAX, device_writes_for};
-use ebb_dataplane_protocol::control::WindowEntry;
-use ebb_dataplane_protocol::replica::{CopiedExtent, CopiedList, CopiedScope};
+use ebb_dataplane_protocol::control::DedupEntry;
+use ebb_dataplane_protocol::replica::{CopiedExtent, CopiedExtentList, CopiedInodeState};
 use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgId, Sequence, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ pub struct ChunkCopy {
     pub blocks: Vec<(u64, u32)>,
     /// The chunk's extent lists: one per sealed write generation, then the current dirty extents,
     /// whose list is marked as the last.
-    pub lists: Vec<CopiedList>,
+    pub lists: Vec<CopiedExtentList>,
     /// Keeps the blocks from being reused. Pass it to [`Store::release`] once the blocks are read.
     pub guard: ReadGuard,
 }
@@ -46,7 +46,7 @@ impl Store {
 
     /// Lists the inodes that have an entry in a placement group, starting after `after`. Scans at
     /// most `budget` entries of all groups. Also returns where to continue, or `None` at the end.
-    pub fn scopes_of_group(
+    pub fn inodes_of_placement_group(
         &self,
         pg: PgId,
         after: Option<Scope>,
@@ -78,17 +78,17 @@ impl Store {
 
     /// Returns an inode's state in a placement group apart from its chunks, to be copied to another
     /// core.
-    pub fn scope_state(&self, scope: Scope) -> CopiedScope {
+    pub fn scope_state(&self, scope: Scope) -> CopiedInodeState {
         let Some(i) = self.index.inodes.get(&scope) else {
-            return CopiedScope { inode: scope.inode, ..CopiedScope::default() };
+            return CopiedInodeState { inode: scope.inode, ..CopiedInodeState::default() };
         };
-        CopiedScope {
+        CopiedInodeState {
             inode: scope.inode,
             min_generation: i.min_generation,
             layout: i.layout,
             content: i.content(),
             seals: i.seals().to_vec(),
-            marks: i.marks().to_vec(),
+            written_end_offsets: i.marks().to_vec(),
         }
     }
 
@@ -109,42 +109,48 @@ impl Store {
         let mut blocks: Vec<(u64, u32)> = Vec::new();
         let mut lists = Vec::new();
         if let Some(c) = self.index.chunks.get(&(inode, chunk)) {
-            let mut copied = |pin: Option<Generation>, extents: &[Extent]| {
+            let mut copied = |pinned_generation: Option<Generation>, extents: &[Extent]| {
                 let mut out: Vec<CopiedExtent> = Vec::new();
                 for e in extents {
                     let Origin::Dirty(generation) = e.origin else { continue };
                     for (k, crc) in e.crcs.iter().enumerate() {
                         let at = e.device_block + k as u32;
-                        let staged = *number.entry(at).or_insert_with(|| {
+                        let first_staged_block = *number.entry(at).or_insert_with(|| {
                             blocks.push((u64::from(at) * BLOCK as u64, *crc));
                             (blocks.len() - 1) as u16
                         });
                         let last = k + 1 == e.crcs.len();
-                        let tail = if last { e.tail } else { BLOCK as u16 };
-                        let first = e.first + k as u16;
+                        let last_block_bytes = if last { e.tail } else { BLOCK as u16 };
+                        let first_block_index = e.first + k as u16;
                         match out.last_mut().filter(|p| {
                             p.generation == generation
-                                && p.first + p.blocks == first
-                                && p.staged + p.blocks == staged
-                                && usize::from(p.tail) == BLOCK
+                                && p.first_block_index + p.blocks == first_block_index
+                                && p.first_staged_block + p.blocks == first_staged_block
+                                && usize::from(p.last_block_bytes) == BLOCK
                         }) {
                             Some(p) => {
                                 p.blocks += 1;
-                                p.tail = tail;
+                                p.last_block_bytes = last_block_bytes;
                             }
                             None => {
                                 out.push(CopiedExtent {
-                                    first,
+                                    first_block_index,
                                     blocks: 1,
-                                    tail,
+                                    last_block_bytes,
                                     generation,
-                                    staged,
+                                    first_staged_block,
                                 });
                             }
                         }
                     }
                 }
-                lists.push(CopiedList { inode, chunk, pin, extents: out, last: false });
+                lists.push(CopiedExtentList {
+                    inode,
+                    chunk,
+                    pinned_generation,
+                    extents: out,
+                    is_last_list: false,
+                });
             };
             // List the pinned extents before the current ones. The seal that they belong to is sent
             // only after all of them.
@@ -156,10 +162,16 @@ impl Store {
         // A chunk with no data left still gets an empty extent list, so that the receiving core
         // drops whatever it has of the chunk.
         match lists.last_mut() {
-            Some(list) => list.last = true,
+            Some(list) => list.is_last_list = true,
             None => {
                 let extents = Vec::new();
-                lists.push(CopiedList { inode, chunk, pin: None, extents, last: true });
+                lists.push(CopiedExtentList {
+                    inode,
+                    chunk,
+                    pinned_generation: None,
+                    extents,
+                    is_last_list: true,
+                });
             }
         }
         ChunkCopy { blocks, lists, guard: self.new_read_guard() }
@@ -167,12 +179,16 @@ impl Store {
 
     /// Returns up to [`WINDOW_PAGE`] of a placement group's deduplication entries, starting after
     /// the session and sequence number `after`. Fewer entries mean that there are no more.
-    pub fn window_page(&self, pg: PgId, after: Option<(SessionId, Sequence)>) -> Vec<WindowEntry> {
+    pub fn dedup_entries_page(
+        &self,
+        pg: PgId,
+        after: Option<(SessionId, Sequence)>,
+    ) -> Vec<DedupEntry> {
         let from = after.map_or(SessionId(0), |a| a.0);
         let entries = self.index.sessions.range(from..).flat_map(|(id, w)| {
             w.applied_writes.iter().filter(|a| a.pg == pg).map(|a| a.entry(*id, w.answered_below))
         });
-        let past = |e: &WindowEntry| after.is_none_or(|a| (e.session, e.sequence) > a);
+        let past = |e: &DedupEntry| after.is_none_or(|a| (e.session, e.sequence) > a);
         entries.filter(past).take(WINDOW_PAGE).collect()
     }
 
@@ -210,37 +226,37 @@ impl Store {
 
     /// Journals one extent list of a chunk that was copied from another core, replacing the chunk's
     /// own list. The data is in the `staged` blocks, with one checksum each in `crcs`. After the
-    /// chunk's last list, the caller must call [`Store::staged_done`].
+    /// chunk's last list, the caller must call [`Store::finish_staging`].
     ///
     /// With the chunk's last list, `pins_left` names the write generations that stay pinned, and
     /// `entries` replace the chunk's deduplication entries in the same journal record.
     pub fn copy_list(
         &mut self,
-        list: &CopiedList,
+        list: &CopiedExtentList,
         staged: &[Staged],
         crcs: &[u32],
         pins_left: Option<Vec<Generation>>,
-        entries: Vec<WindowEntry>,
+        entries: Vec<DedupEntry>,
     ) -> Result<Ticket, ControlError> {
         let at: Vec<u32> =
             staged.iter().flat_map(|s| s.runs.iter()).flat_map(|r| r.start..r.end()).collect();
         let mut extents: Vec<Extent> = Vec::new();
         let mut next = 0u32;
         for e in &list.extents {
-            let (first, n) = (u32::from(e.first), usize::from(e.blocks));
-            let from = usize::from(e.staged);
+            let (first, n) = (u32::from(e.first_block_index), usize::from(e.blocks));
+            let from = usize::from(e.first_staged_block);
             let sound = n > 0
                 && first >= next
                 && first + n as u32 <= CHUNK_BLOCKS
                 && from + n <= at.len().min(crcs.len())
-                && (1..=BLOCK as u16).contains(&e.tail);
+                && (1..=BLOCK as u16).contains(&e.last_block_bytes);
             if !sound {
                 return Err(ControlError::Malformed("invalid extent in a copied list"));
             }
             next = first + n as u32;
             for k in 0..n {
                 let (location, crc) = (at[from + k], crcs[from + k]);
-                let tail = if k + 1 == n { e.tail } else { BLOCK as u16 };
+                let tail = if k + 1 == n { e.last_block_bytes } else { BLOCK as u16 };
                 let origin = Origin::Dirty(e.generation);
                 let block = (first + k as u32) as u16;
                 let crcs = [crc].into();
@@ -252,7 +268,7 @@ impl Store {
         let record = Record::CopyList(CopyList {
             inode: list.inode,
             chunk: list.chunk,
-            pin: list.pin,
+            pin: list.pinned_generation,
             extents: merged.0,
             windows: pins_left.is_some().then_some(entries),
             pins_left,
@@ -281,13 +297,19 @@ impl Store {
 
     /// Drops the dirty and pinned data of a chunk that the primary's copy doesn't include, and
     /// replaces the chunk's deduplication entries with `entries`.
-    pub fn copy_nothing(
+    pub fn install_empty_chunk_copy(
         &mut self,
         inode: InodeId,
         chunk: ChunkIndex,
-        entries: Vec<WindowEntry>,
+        entries: Vec<DedupEntry>,
     ) -> Result<Ticket, ControlError> {
-        let list = CopiedList { inode, chunk, pin: None, extents: Vec::new(), last: true };
+        let list = CopiedExtentList {
+            inode,
+            chunk,
+            pinned_generation: None,
+            extents: Vec::new(),
+            is_last_list: true,
+        };
         self.copy_list(&list, &[], &[], Some(Vec::new()), entries)
     }
 
@@ -303,14 +325,18 @@ impl Store {
 
     /// Releases the index space that was reserved for a copied chunk's blocks, once all of the
     /// chunk's extent lists are appended.
-    pub fn staged_done(&mut self, staged: Vec<Staged>) {
+    pub fn finish_staging(&mut self, staged: Vec<Staged>) {
         self.reserved_index_bytes -= staged.iter().map(|s| s.index_bytes).sum::<u64>();
     }
 
     /// Journals an inode's state in a placement group (minimum write generation, layout version,
     /// seals) that was copied from another core.
-    pub fn copy_scope(&mut self, pg: PgId, state: &CopiedScope) -> Result<Ticket, ControlError> {
-        if state.seals.len() > SEALS_MAX || state.marks.len() > 16 {
+    pub fn copy_scope(
+        &mut self,
+        pg: PgId,
+        state: &CopiedInodeState,
+    ) -> Result<Ticket, ControlError> {
+        if state.seals.len() > SEALS_PER_INODE_MAX || state.written_end_offsets.len() > 16 {
             return Err(ControlError::Malformed("more seals or marks than a scope has"));
         }
         let (min_generation, layout) = (state.min_generation, state.layout);

@@ -199,14 +199,14 @@ impl Store {
     /// Tells the store that the device was never written from byte `hole` on, except where blocks
     /// are in use. Returns the handle from which a background thread takes the ranges to fill with
     /// zeros, or `None` if there are no such ranges.
-    pub fn leave_unwritten(&mut self, hole: u64) -> Option<Arc<Unwritten>> {
+    pub fn reserve_for_zero_fill(&mut self, hole: u64) -> Option<Arc<Unwritten>> {
         let start = self.geometry.data_start();
         let end = start + u64::from(self.geometry.data_blocks()) * BLOCK as u64;
         if hole >= end {
             return None;
         }
         let first = (hole.saturating_sub(start) / BLOCK as u64) as u32;
-        self.alloc.leave_unwritten(first, |regions| Unwritten::new(start..end, regions))
+        self.alloc.reserve_for_zero_fill(first, |regions| Unwritten::new(start..end, regions))
     }
     /// Marks the store as failed after a failed device write or sync. From now on every mutation is
     /// refused and no journal batch is returned. Only opening the device again ends this.
@@ -227,7 +227,7 @@ impl Store {
     /// Returns the share of the capacity that can't be evicted, in thousandths: like
     /// [`StoreStats::dirty_permille`], but including the blocks of writes in flight. Takes constant
     /// time.
-    pub fn taken_permille(&self) -> u16 {
+    pub fn unevictable_permille(&self) -> u16 {
         let s = self.stats_without_pins();
         let taken = s.capacity_bytes.saturating_sub(s.free_bytes + s.clean_bytes + s.waiting_bytes);
         StoreStats { dirty_bytes: taken.max(s.dirty_bytes), ..s }.dirty_permille()

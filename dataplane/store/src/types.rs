@@ -17,13 +17,13 @@ pub const CHUNK_BLOCKS: u32 =
 pub const BLOCK: usize = ebb_dataplane_protocol::BLOCK_BYTES as usize;
 /// Maximum number of applied writes that are remembered per session to detect duplicates. At this
 /// limit, the session's writes are refused until it confirms replies.
-pub const WINDOW_MAX: usize = 4096;
+pub const DEDUP_ENTRIES_PER_SESSION_MAX: usize = 4096;
 /// Maximum number of deduplication entries in one message between cores, and in one journal record.
 /// That many fit into a batch of the smallest journal.
-pub const WINDOW_PAGE: usize = ebb_dataplane_protocol::control::WINDOW_PAGE;
+pub const WINDOW_PAGE: usize = ebb_dataplane_protocol::control::DEDUP_ENTRIES_PER_PAGE_MAX;
 /// Maximum number of write generations of one inode that may be sealed for flushing at once in a
 /// placement group.
-pub const SEALS_MAX: usize = 4;
+pub const SEALS_PER_INODE_MAX: usize = 4;
 
 /// An inode in one placement group. Minimum generations, layouts, seals and pins are kept per
 /// scope, because groups move one by one, and a core may be primary of one group and backup of

@@ -8,7 +8,9 @@
 use crate::Store;
 use crate::extent::Origin;
 use crate::types::BLOCK;
-use ebb_dataplane_protocol::control::{FileUsage, USAGE_SCAN_FILES, UsageScan, UsageScanCursor};
+use ebb_dataplane_protocol::control::{
+    FileUsage, USAGE_SCAN_FILES_MAX, UsageScan, UsageScanCursor,
+};
 use ebb_dataplane_protocol::{ChunkIndex, ContentId, InodeId};
 
 /// One call of a usage scan visits about this many chunks, which takes about a millisecond. A scan
@@ -30,21 +32,27 @@ fn sample(file: FileUsage, unit: u64, phase: &mut u64) -> Option<FileUsage> {
 impl Store {
     /// Returns the next part of the list of files in this store and the space that each takes.
     /// Small files are only sampled.
-    pub fn usage_scan(&self, UsageScanCursor { from, mut phase }: UsageScanCursor) -> UsageScan {
+    pub fn usage_scan(
+        &self,
+        UsageScanCursor { from, mut sample_phase }: UsageScanCursor,
+    ) -> UsageScan {
         let index = &self.index;
         let bytes = (index.counters.dirty_blocks + index.counters.clean_blocks) * BLOCK as u64;
-        let unit = if index.inodes.len() <= USAGE_SCAN_FILES {
+        let unit = if index.inodes.len() <= USAGE_SCAN_FILES_MAX {
             0
         } else {
-            bytes / USAGE_SCAN_FILES as u64
+            bytes / USAGE_SCAN_FILES_MAX as u64
         };
-        phase %= unit.max(1);
+        sample_phase %= unit.max(1);
         let mut chunks = index.chunks.range((from, ChunkIndex(0))..).peekable();
         let (mut files, mut seen) = (Vec::new(), 0);
         let next = |key: &(InodeId, ChunkIndex)| key.0;
         while let Some(inode) = chunks.peek().map(|(key, _)| next(key)) {
             if seen >= PAGE_CHUNKS {
-                return UsageScan { files, next: Some(UsageScanCursor { from: inode, phase }) };
+                return UsageScan {
+                    files,
+                    next: Some(UsageScanCursor { from: inode, sample_phase }),
+                };
             }
             let mut file = FileUsage { inode, bytes: 0, dirty_bytes: 0 };
             while let Some((_, chunk)) = chunks.next_if(|(key, _)| next(key) == inode) {
@@ -55,7 +63,7 @@ impl Store {
                     file.dirty_bytes += if extent.origin.is_dirty() { bytes } else { 0 };
                 }
             }
-            files.extend((file.bytes > 0).then(|| sample(file, unit, &mut phase)).flatten());
+            files.extend((file.bytes > 0).then(|| sample(file, unit, &mut sample_phase)).flatten());
         }
         UsageScan { files, next: None }
     }

@@ -3,7 +3,7 @@
 //!
 //! A deduplication window answers a repeated write with the generation under which it was applied,
 //! instead of applying it again. Entries are removed when the session has the answers, and move
-//! with their placement group. A window doesn't limit itself: writes are refused at `WINDOW_MAX`
+//! with their placement group. A window doesn't limit itself: writes are refused at `DEDUP_ENTRIES_PER_SESSION_MAX`
 //! (`write.rs`). Entries that move here are always taken, because the sum over all cores stays the
 //! same.
 
@@ -12,7 +12,7 @@ use crate::index::{ChunkKey, Index};
 use crate::record::Record;
 use crate::store::Store;
 use crate::types::{Seen, Ticket, WINDOW_PAGE};
-use ebb_dataplane_protocol::control::WindowEntry;
+use ebb_dataplane_protocol::control::DedupEntry;
 use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgEpoch, PgId, Sequence, SessionId};
 
 /// The entry of a client's write that was applied, kept to recognise a retry of that write.
@@ -42,14 +42,18 @@ pub(crate) struct DedupWindow {
 }
 
 impl AppliedWrite {
-    fn of(e: &WindowEntry, pg: PgId) -> Self {
+    fn of(e: &DedupEntry, pg: PgId) -> Self {
         let (sequence, generation) = (e.sequence.0, e.generation);
         Self { sequence, generation, pg, inode: e.inode, chunk: e.chunk }
     }
-    pub(crate) fn entry(&self, session: SessionId, below: Sequence) -> WindowEntry {
-        WindowEntry {
+    pub(crate) fn entry(
+        &self,
+        session: SessionId,
+        answered_below_sequence: Sequence,
+    ) -> DedupEntry {
+        DedupEntry {
             session,
-            below,
+            answered_below_sequence,
             sequence: Sequence(self.sequence),
             generation: self.generation,
             inode: self.inode,
@@ -90,7 +94,7 @@ impl Index {
         &mut self,
         pg: PgId,
         epoch: PgEpoch,
-        entries: &[WindowEntry],
+        entries: &[DedupEntry],
         journal: u64,
     ) {
         if let Some(pg) = self.pgs.get_mut(usize::from(pg.0)) {
@@ -98,7 +102,7 @@ impl Index {
         }
         for e in entries {
             self.session_mut(e.session, |w| {
-                w.drop_answered(e.below);
+                w.drop_answered(e.answered_below_sequence);
                 w.add(AppliedWrite::of(e, pg));
                 w.last_used_in_batch = journal;
             });
@@ -110,7 +114,7 @@ impl Index {
     pub(crate) fn replace_windows_of(
         &mut self,
         key: ChunkKey,
-        entries: &[WindowEntry],
+        entries: &[DedupEntry],
         journal: u64,
     ) {
         let pg = self.pg_of(key);
@@ -123,7 +127,7 @@ impl Index {
         }
         for e in entries {
             self.session_mut(e.session, |w| {
-                w.drop_answered(e.below);
+                w.drop_answered(e.answered_below_sequence);
                 w.add(AppliedWrite::of(e, pg));
                 w.last_used_in_batch = journal;
             });
@@ -171,7 +175,7 @@ impl Store {
         pg: PgId,
         epoch: PgEpoch,
         after: Option<(SessionId, Sequence)>,
-    ) -> Result<Vec<WindowEntry>, ControlError> {
+    ) -> Result<Vec<DedupEntry>, ControlError> {
         if self.index.frozen(pg) != Some(epoch) || self.frozen(pg) != Some(epoch) {
             return Err(ControlError::NotFrozen { pg, epoch });
         }
@@ -179,7 +183,7 @@ impl Store {
         let entries = self.index.sessions.range(from..).flat_map(|(id, w)| {
             w.applied_writes.iter().filter(|a| a.pg == pg).map(|a| a.entry(*id, w.answered_below))
         });
-        let past = |e: &WindowEntry| after.is_none_or(|a| (e.session, e.sequence) > a);
+        let past = |e: &DedupEntry| after.is_none_or(|a| (e.session, e.sequence) > a);
         Ok(entries.filter(past).take(WINDOW_PAGE).collect())
     }
 
@@ -190,7 +194,7 @@ impl Store {
         &mut self,
         pg: PgId,
         epoch: PgEpoch,
-        entries: &[WindowEntry],
+        entries: &[DedupEntry],
     ) -> Result<Option<Ticket>, ControlError> {
         let group = self.index.pgs.get(usize::from(pg.0)).filter(|_| entries.len() <= WINDOW_PAGE);
         let Some(group) = group else {

@@ -90,7 +90,7 @@ impl Store {
 
     /// Plans a write of whole blocks that the placement group's primary has checked, ordered and
     /// sent.
-    pub fn begin_shipped(&mut self, op: &WriteOp) -> Result<WritePlan, WriteError> {
+    pub fn begin_replicated_write(&mut self, op: &WriteOp) -> Result<WritePlan, WriteError> {
         let blocks = block_range(op.offset, op.len)
             .ok_or(WriteError::Malformed("range is empty or past the end of the chunk"))?;
         let n = blocks.len() as u32;
@@ -174,7 +174,8 @@ impl Store {
         let bytes = self.index.counters.window_entries * crate::capture::APPLIED_WRITE_BYTES as u64;
         let is_crowded = op.session.is_of_token()
             && bytes > self.index_bytes_max().min(self.memory_bytes_max) / 16;
-        let most = if is_crowded { CROWDED_WINDOW_ENTRIES_MAX } else { WINDOW_MAX };
+        let most =
+            if is_crowded { CROWDED_WINDOW_ENTRIES_MAX } else { DEDUP_ENTRIES_PER_SESSION_MAX };
         // Allow the session's oldest unconfirmed write even at the limit. The client can confirm no
         // later write before that one is done, so refusing it would deadlock.
         if applied + in_flight >= most + usize::from(op.sequence == op.answered_below) {

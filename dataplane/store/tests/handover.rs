@@ -128,8 +128,8 @@ impl World {
         Ok(())
     }
 
-    fn pages(&self, core: usize, pg: PgId, epoch: PgEpoch) -> Vec<Vec<control::WindowEntry>> {
-        let mut pages: Vec<Vec<control::WindowEntry>> = Vec::new();
+    fn pages(&self, core: usize, pg: PgId, epoch: PgEpoch) -> Vec<Vec<control::DedupEntry>> {
+        let mut pages: Vec<Vec<control::DedupEntry>> = Vec::new();
         loop {
             let after = pages.last().and_then(|p| p.last()).map(|e| (e.session, e.sequence));
             let page = self.cores[core].store.windows(pg, epoch, after).expect("frozen");

@@ -164,7 +164,7 @@ fn handover_cache_is_freed_for_a_primarys_data_too() {
             r.store.unstage(vec![staged], &Default::default());
         } else {
             let write = op(&mut r);
-            let plan = r.store.begin_shipped(&write).expect("the handover cache is freed");
+            let plan = r.store.begin_replicated_write(&write).expect("the handover cache is freed");
             r.store.abort_write(plan.id);
         }
         assert_eq!(r.store.stats().handover_bytes, 0);

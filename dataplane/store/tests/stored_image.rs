@@ -8,7 +8,7 @@
 //! refused by their number.
 
 use crate::support::*;
-use ebb_dataplane_protocol::control::WindowEntry;
+use ebb_dataplane_protocol::control::DedupEntry;
 use ebb_dataplane_protocol::*;
 use ebb_store::geometry::FORMAT_VERSION;
 use ebb_store::*;
@@ -78,9 +78,9 @@ fn make() -> Rig {
     let t = r.store.seal(SCOPE, Generation(1));
     r.done(t);
     let entries: Vec<_> = [3u64, 4]
-        .map(|n| WindowEntry {
+        .map(|n| DedupEntry {
             session: SessionId(8),
-            below: Sequence(2),
+            answered_below_sequence: Sequence(2),
             sequence: Sequence(n),
             generation: Generation(n + 10),
             inode: OTHER,

@@ -37,7 +37,7 @@ impl File {
     pub fn backed(inode: u64, key: &str, etag: &str, length: u64) -> Self {
         let mut f = Self::new(inode);
         f.layout.backing =
-            Some(Backing { key: key.into(), etag: etag.into(), length, limit: length });
+            Some(BackingObject { key: key.into(), etag: etag.into(), length, limit: length });
         f
     }
     pub fn grant(&self, session: SessionId) -> Grant {
@@ -97,7 +97,7 @@ impl Client {
     }
 
     pub async fn present_signed(&self, signed: &SignedGrant) -> Status {
-        let header = Header::request(Opcode::Present, 0);
+        let header = Header::request(Opcode::PresentGrant, 0);
         let body = codec::encode(signed);
         let reply = self.connection.call(header, body.into(), bytes::Bytes::new(), TIMEOUT).await;
         reply.expect("answered").header.status

@@ -116,7 +116,7 @@ impl Handler for FakeMeta {
                         NodeReply::Lease {
                             lease_ms: s.lease_ms,
                             map,
-                            stop: s.stop,
+                            must_stop: s.stop,
                             sessions: None,
                         },
                         s.silent,

@@ -423,7 +423,7 @@ impl World {
 
     fn present(&mut self, n: u32, file: usize, session: SessionId, least: MapVersion) {
         let grant = self.grant(file, GrantMode::Write, session, least);
-        let header = Header::request(Opcode::Present, 0);
+        let header = Header::request(Opcode::PresentGrant, 0);
         self.ask(n, Role::Client, session, (header, codec::encode(&grant), None), Request::Present);
     }
 
@@ -493,7 +493,7 @@ impl World {
             alloc_limit: STRIPE_BYTES,
         };
         let grant = codec::encode(&SignedGrant::sign(&grant, &key()));
-        let header = Header::request(Opcode::Present, 0);
+        let header = Header::request(Opcode::PresentGrant, 0);
         self.ask(n, Role::Client, session, (header, grant, None), Request::Ballast);
         let pg = PgId::of(inode, StripeIndex(0), PGS);
         let header = Header {
@@ -671,12 +671,12 @@ impl World {
         let version = self.map.version;
         let f = &mut self.files.all[file];
         f.since = version;
-        let old_valid_bytes = f.layout.backing.as_ref().map_or(0, Backing::valid_bytes);
+        let old_valid_bytes = f.layout.backing.as_ref().map_or(0, BackingObject::valid_bytes);
         let old_content = f.layout.content;
         f.layout.content = ContentId(old_content.0 + 1);
         f.layout.version = LayoutVersion(f.layout.version.0 + 1);
         f.layout.clean_generation = g;
-        f.layout.backing = Some(Backing { key, etag, length: FILE_BYTES, limit: FILE_BYTES });
+        f.layout.backing = Some(BackingObject { key, etag, length: FILE_BYTES, limit: FILE_BYTES });
         f.flush = Flush::None;
         let done = FlushDone {
             inode: f.inode,

@@ -9,7 +9,7 @@ use super::device::Device;
 use clients::{Files, Request as Asked, S3};
 use ebb_dataplane::core::*;
 use ebb_dataplane_protocol::auth::{ClusterKey, PeerHello, Role};
-use ebb_dataplane_protocol::replica::{MembershipRequest, Shipped};
+use ebb_dataplane_protocol::replica::{MembershipRequest, ReplicationMessage};
 use ebb_dataplane_protocol::*;
 use ebb_store::{AlignedBuf, Geometry, Identity, Store, format_device};
 use rand::rngs::SmallRng;
@@ -560,7 +560,7 @@ impl World {
     }
 
     fn hand_over(&mut self, pair: (u32, u32), conn: ConnRef, id: u64, call: Call<AlignedBuf>) {
-        self.trace(|| match codec::decode::<Shipped>(&call.body) {
+        self.trace(|| match codec::decode::<ReplicationMessage>(&call.body) {
             Ok(s) => format!(
                 "{} to {}: group {} stream {}.{} {:?}",
                 pair.0, pair.1, s.pg.0, s.stream, s.position, s.ship
@@ -579,8 +579,13 @@ impl World {
         });
         let mut header = call.header.with_body(&call.body);
         header.request_id = id;
-        let hello =
-            PeerHello { from: core(pair.0), store: 0, boot: 0, to: core(pair.1), to_store: 0 };
+        let hello = PeerHello {
+            from: core(pair.0),
+            store: 0,
+            boot: 0,
+            to: core(pair.1),
+            callee_store_id: 0,
+        };
         let peer = PeerInfo { role: Role::Node, session: SessionId(0), node: Some(hello) };
         let request = Request { conn, peer, header, body: call.body, payload };
         self.handle(pair.1, Event::Request(request));

@@ -152,7 +152,7 @@ impl Files {
                     // The file has an object in S3.
                     size = rng.random_range(1..FILE_MAX);
                     rng.fill(&mut model[..size as usize]);
-                    layout.backing = Some(Backing {
+                    layout.backing = Some(BackingObject {
                         key: format!("f{i}"),
                         etag: "e0".into(),
                         length: size,
@@ -333,7 +333,13 @@ impl Sim {
                     let old = File { generation, ..self.files.all[file].clone() };
                     let o = Outstanding { session, what: What::Present };
                     let body = codec::encode(&old.grant(session));
-                    self.send(Role::Client, Header::request(Opcode::Present, 0), body, None, o);
+                    self.send(
+                        Role::Client,
+                        Header::request(Opcode::PresentGrant, 0),
+                        body,
+                        None,
+                        o,
+                    );
                     self.tally.late += 1;
                 }
                 self.send_write(w, false);
@@ -360,7 +366,7 @@ impl Sim {
     fn present(&mut self, file: usize, session: SessionId) {
         let body = codec::encode(&self.files.all[file].grant(session));
         let o = Outstanding { session, what: What::Present };
-        self.send(Role::Client, Header::request(Opcode::Present, 0), body, None, o);
+        self.send(Role::Client, Header::request(Opcode::PresentGrant, 0), body, None, o);
     }
 
     fn send_write(&mut self, mut w: Write, duplicate: bool) {
@@ -403,7 +409,7 @@ impl Sim {
         let expected = f.model[at as usize..at as usize + len].to_vec();
         let body = codec::encode(&old.grant(session));
         let o = Outstanding { session, what: What::Present };
-        self.send(Role::Client, Header::request(Opcode::Present, 0), body, None, o);
+        self.send(Role::Client, Header::request(Opcode::PresentGrant, 0), body, None, o);
         let header = self.header(Opcode::Read, file, at, len);
         let mut context = self.context(file, session, Sequence(0));
         context.layout_version = old.layout.version;
@@ -479,7 +485,7 @@ impl Sim {
                 f.layout.content = ContentId(old.content.0 + 1000);
                 f.layout.clean_generation = f.sealed;
                 f.layout.truncates.clear();
-                f.layout.backing = Some(Backing {
+                f.layout.backing = Some(BackingObject {
                     key: format!("f{file}-{}", f.sealed),
                     etag,
                     length,
@@ -749,7 +755,7 @@ impl Sim {
         let end = end.max(f.size);
         f.maybe = maybe;
         // Every write of g is acked or refused now, because replies are sent in order.
-        assert!(item.high_water <= end, "{item:?} of {end}");
+        assert!(item.written_end_offset <= end, "{item:?} of {end}");
         for e in &item.extents {
             assert!(
                 e.start < e.end && e.end <= end.next_multiple_of(4096),

@@ -35,7 +35,13 @@ impl Sim {
                 alloc_limit: CHUNK_BYTES.into(),
             };
             let body = codec::encode(&SignedGrant::sign(&grant, &key()));
-            self.send(Role::Client, Header::request(Opcode::Present, 0), body, None, asked.clone());
+            self.send(
+                Role::Client,
+                Header::request(Opcode::PresentGrant, 0),
+                body,
+                None,
+                asked.clone(),
+            );
         }
         self.settle();
         assert!(self.collected.drain(..).all(|(reply, _)| reply.status == Status::Ok));

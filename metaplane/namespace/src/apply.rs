@@ -12,9 +12,9 @@ use crate::state::tables::Ctx;
 use crate::users::job::Jobs;
 use crate::{Machine, Reader};
 use ebb_dataplane_protocol::*;
-use ebb_metaplane_protocol::admin::Sizing;
+use ebb_metaplane_protocol::admin::SizingLimits;
 use ebb_metaplane_protocol::attr::Permissions;
-use ebb_metaplane_protocol::command::{Access, Command, CommandReply, LogEntry};
+use ebb_metaplane_protocol::command::{AccessSettings, Command, CommandReply, LogEntry};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
 impl Machine {
@@ -63,8 +63,8 @@ const SESSION_NUMBER_BITS: u32 = 32;
 impl Ctx<'_> {
     fn command(&mut self, command: &Command) -> CommandReply {
         match command {
-            Command::Format { cluster, pg_count, incarnation, backed, access } => {
-                done(self.format(*cluster, *pg_count, *incarnation, *backed, *access))
+            Command::Format { cluster, pg_count, incarnation, lists_root_from_s3, access } => {
+                done(self.format(*cluster, *pg_count, *incarnation, *lists_root_from_s3, *access))
             }
             Command::Client { session, sequence, answered_below, op } => CommandReply::Op(
                 self.client_op(*session, *sequence, *answered_below, |ctx| ctx.op(*session, op)),
@@ -75,27 +75,29 @@ impl Ctx<'_> {
             Command::EndSessions(ids) => done(self.end_sessions(ids)),
             Command::RegisterNode(call) => CommandReply::Node(self.maps().register_node(call)),
             Command::SetNodeState(node, state) => done(self.maps().set_node_state(*node, *state)),
-            Command::SetDesired(nodes) => {
+            Command::SetDesiredNodes(nodes) => {
                 self.maps().set_desired(*nodes);
                 CommandReply::Done
             }
             Command::SetSizing(sizing) => {
-                self.kv.set_counter(Counter::Sizing, sizing.map_or(0, Sizing::to_bits));
+                self.kv.set_counter(Counter::Sizing, sizing.map_or(0, SizingLimits::to_bits));
                 CommandReply::Done
             }
             Command::Resize(nodes) => done(self.maps().resize(*nodes)),
             Command::PgMoving(pg) => done(self.maps().mark_pg_moving(*pg)),
-            Command::KeepWindows { pg, from, entries } => {
+            Command::SaveDedupWindows { pg, from, entries } => {
                 done(self.maps().save_dedup_windows(*pg, *from, entries))
             }
             Command::SetPg { pg, from, members } => done(self.maps().set_pg(*pg, *from, members)),
-            Command::ReplaceMember { pg, from, members, cut_off } => {
-                done(self.maps().replace_member(*pg, *from, members, *cut_off))
+            Command::ReplaceMember { pg, from, members, applied_count_at_lease_end } => {
+                done(self.maps().replace_member(*pg, *from, members, *applied_count_at_lease_end))
             }
-            Command::AbandonInodes { node, cut_off, inodes } => {
-                done(self.abandon_inodes(*node, *cut_off, inodes))
+            Command::AbandonInodes { node, applied_count_at_lease_end, inodes } => {
+                done(self.abandon_inodes(*node, *applied_count_at_lease_end, inodes))
             }
-            Command::RemoveNode { node, cut_off } => done(self.remove_node(*node, *cut_off)),
+            Command::RemoveNode { node, applied_count_at_lease_end } => {
+                done(self.remove_node(*node, *applied_count_at_lease_end))
+            }
             Command::SetReplication { replicas, min_in_sync } => {
                 done(self.maps().set_replication(*replicas, *min_in_sync))
             }
@@ -105,16 +107,16 @@ impl Ctx<'_> {
             Command::MemberInSync { pg, from, member } => {
                 done(self.maps().member_in_sync(*pg, *from, *member))
             }
-            Command::DropMember { pg, from, member, planned } => {
-                done(self.maps().drop_member(*pg, *from, *member, *planned))
+            Command::DropMember { pg, from, member, is_planned } => {
+                done(self.maps().drop_member(*pg, *from, *member, *is_planned))
             }
-            Command::TakeOver { pg, from, to, keep_old } => {
-                done(self.maps().take_over(*pg, *from, *to, *keep_old))
+            Command::TakeOver { pg, from, to, keeps_old_primary } => {
+                done(self.maps().take_over(*pg, *from, *to, *keeps_old_primary))
             }
             Command::SetShutdown(down) => done(self.maps().set_shutdown(*down)),
             Command::ConfirmShutdown => done(self.maps().confirm_shutdown()),
-            Command::FlushBegin { inodes, via_temporary } => {
-                or_refused(self.flush_begin(inodes, *via_temporary), CommandReply::Tickets)
+            Command::FlushBegin { inodes, via_temporary_key } => {
+                or_refused(self.flush_begin(inodes, *via_temporary_key), CommandReply::Tickets)
             }
             Command::FlushSealed(seals) => {
                 or_refused(self.flush_sealed(seals), CommandReply::Plans)
@@ -134,11 +136,11 @@ impl Ctx<'_> {
                     results.iter().map(|(nonce, r)| self.apply_s3_result(*nonce, r)).collect();
                 done(all.into_iter().collect())
             }
-            Command::KeyDoubt(doubts) => {
+            Command::RecordLostReplies(doubts) => {
                 done(doubts.iter().try_for_each(|d| self.record_lost_reply(d.nonce, d.valid_ms)))
             }
-            Command::Ingest { dir, listed_at, entries, page } => {
-                done(self.ingest(*dir, *listed_at, entries, page.as_ref()))
+            Command::Ingest { dir, applied_count_at_listing, entries, page } => {
+                done(self.ingest(*dir, *applied_count_at_listing, entries, page.as_ref()))
             }
             Command::SetIngestAttrs(found) => {
                 done(found.iter().try_for_each(|(inode, etag, attrs)| {
@@ -152,26 +154,26 @@ impl Ctx<'_> {
                 done(found.iter().try_for_each(|f| self.apply_base_change(f)))
             }
             Command::Rescued(rescue) => done(self.replace_with_rescued_ranges(rescue)),
-            Command::MoveStep(limit) => done(self.advance_dir_rename_walk(*limit)),
+            Command::ContinueDirRenames(limit) => done(self.advance_dir_rename_walk(*limit)),
             Command::Load(step, records) => done(DumpLoader { ctx: self }.load(*step, records)),
             Command::AllowOpenLeases(session) => done(self.allow_open_leases(*session)),
-            Command::Reap(inodes) => done(self.delete_unlinked_files(inodes)),
+            Command::DeleteUnlinked(inodes) => done(self.delete_unlinked_files(inodes)),
             Command::EndGrants(files) => done(self.end_grants(files)),
             Command::UsageScan(usage_scan) => done(self.apply_usage_scan(usage_scan)),
-            Command::ForgetHour(hour) => {
+            Command::ForgetBillHour(hour) => {
                 self.delete_bill_lines_of_hour(*hour);
                 CommandReply::Done
             }
-            Command::Stamp(limit) => done(self.update_volume_ids(*limit)),
+            Command::UpdateVolumeIds(limit) => done(self.update_volume_ids(*limit)),
             Command::SetUserTable { user_table, after } => {
                 done(self.set_user_table(user_table, *after))
             }
             Command::Repair(repairs) => done(Repairer { ctx: self }.repair_all(repairs)),
             Command::Shard(command) => self.shard_command(command),
-            Command::Stay { pg, from } => done(self.maps().cancel_pg_move(*pg, *from)),
+            Command::CancelPgMove { pg, from } => done(self.maps().cancel_pg_move(*pg, *from)),
             Command::NewPrimaryTerm(core, from) => done(self.maps().new_primary_term(*core, *from)),
             Command::ExtendHolds(ms) => done(Jobs { ctx: self }.extend_holds(*ms)),
-            Command::JobStep(names) => done(Jobs { ctx: self }.clean_up_jobs(*names)),
+            Command::CleanUpJobs(names) => done(Jobs { ctx: self }.clean_up_jobs(*names)),
             Command::UploadBegun(upload) => {
                 self.record_upload_start(upload);
                 CommandReply::Done
@@ -194,7 +196,7 @@ impl Ctx<'_> {
         pg_count: u16,
         incarnation: Incarnation,
         backed: bool,
-        access: Access,
+        access: AccessSettings,
     ) -> FsResult<()> {
         if self.read().is_formatted()? {
             return Err(FsError::Invalid("the state machine is formatted already".into()));

@@ -16,10 +16,10 @@ use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::Directory;
 use crate::state::tables::*;
 use crate::tree::directory::check_name;
-use ebb_dataplane_protocol::{Backing, ContentId, InodeId};
+use ebb_dataplane_protocol::{BackingObject, ContentId, InodeId};
 use ebb_metaplane_protocol::attr::{LINKS_MAX, Permissions};
 use ebb_metaplane_protocol::dump::{LoadStep, Object, Record};
-use ebb_metaplane_protocol::job::RESERVED;
+use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time, xattr};
 use std::str;
 
@@ -169,7 +169,7 @@ impl DumpLoader<'_, '_> {
         }
         // An empty namespace has the root directory, and also `.ebb` and `.ebb/jobs` if a job has
         // ever run.
-        let own = if r.entry(InodeId::ROOT, RESERVED)?.is_some() { 3 } else { 1 };
+        let own = if r.entry(InodeId::ROOT, RESERVED_DIR_NAME)?.is_some() { 3 } else { 1 };
         let names = r.counter(Counter::Inodes)?.saturating_sub(own);
         if names > 0 {
             return Err(FsError::Invalid(format!(
@@ -272,8 +272,12 @@ impl DumpLoader<'_, '_> {
         };
         if let Some(o) = object {
             let limit = o.valid.min(o.length);
-            link.layout.backing =
-                Some(Backing { key: o.key.clone(), etag: o.etag.clone(), length: o.length, limit });
+            link.layout.backing = Some(BackingObject {
+                key: o.key.clone(),
+                etag: o.etag.clone(),
+                length: o.length,
+                limit,
+            });
         }
         if !d.dirty && !file.lost {
             link.stored_meta = link.meta_version;
@@ -337,8 +341,12 @@ impl DumpLoader<'_, '_> {
             // If the file had dirty data on the nodes, that data is not in the dump. The file then
             // reverts to its whole last object.
             let limit = if d.unstored { o.length } else { o.valid.min(o.length) };
-            n.layout.backing =
-                Some(Backing { key: o.key.clone(), etag: o.etag.clone(), length: o.length, limit });
+            n.layout.backing = Some(BackingObject {
+                key: o.key.clone(),
+                etag: o.etag.clone(),
+                length: o.length,
+                limit,
+            });
             n.layout.content = ContentId(1);
             if limit == o.length && n.size == o.length {
                 n.etag = ebb_metaplane_protocol::object::Etag::of_object(&o.etag);

@@ -25,7 +25,7 @@ pub fn inode_of(key: &[u8]) -> Option<InodeId> {
 /// Whether two versions of a record look the same to clients, so that the change needs no recall:
 /// attributes and delegation holder are equal. The progress of a flush (dirty flag, content id,
 /// generation) is ignored; clients may see old values of it.
-pub fn is_shown_alike(key: &[u8], before: &[u8], after: &[u8]) -> bool {
+pub fn looks_same_to_clients(key: &[u8], before: &[u8], after: &[u8]) -> bool {
     if before == after {
         return true;
     }

@@ -47,7 +47,7 @@ pub use check::Check;
 pub use clients::session::SessionRecords;
 pub use flush::revert::Change;
 pub use flush::walks::Walk;
-pub use nodes::abandon::GivenUp;
+pub use nodes::abandon::AbandonedFile;
 pub use reader::{DirPage, DirtyInode, FlushStage, MachineCounts, PendingWork, Revalidation};
 pub use shards::transfer::Prepared;
 pub use state::inode_parts::Origin;
@@ -56,12 +56,12 @@ pub use state::reply::again;
 pub use state::tables::Reader;
 pub use tree::directory::LookupState;
 pub use tree::inline_data::CrowdedInlineTable;
-pub use users::quota::{FAR_BYTES, quota_account};
+pub use users::quota::{QUOTA_OVERRUN_BYTES_MAX, quota_account};
 
 /// Reasons of `FsError::Again` that the leader handles before it proposes the operation again.
 pub mod why {
     /// The subtree is not completely listed from S3. The leader lists the directories from
-    /// [`crate::Reader::incomplete_under`], and retries.
+    /// [`crate::Reader::unlisted_dirs_under`], and retries.
     pub const LISTING: &str = "listing";
     /// The inode is known only from an S3 listing. The leader reads its attributes with a HEAD
     /// request (`SetIngestAttrs`), and retries.
@@ -81,7 +81,7 @@ pub mod why {
     /// shard.
     pub const MOVED: &str = "moved";
     /// The directory's names are delegated to another session, which is asked to return them.
-    pub use ebb_metaplane_protocol::batch::DELEGATED;
+    pub use ebb_metaplane_protocol::batch::DELEGATED_REASON;
     /// Directories in the subtree may be delegated. The leader recalls the delegations of all
     /// sessions in the volume.
     pub const DELEGATED_BELOW: &str = "delegated below";
@@ -97,7 +97,7 @@ pub mod why {
     /// delegations. The id of the quota account follows this text.
     pub const RESERVED: &str = "reserved ";
     /// The lock must wait for another owner's lock.
-    pub use ebb_metaplane_protocol::lock::LOCKED;
+    pub use ebb_metaplane_protocol::lock::LOCKED_REASON;
 }
 
 /// The replicated state machine of the namespace. It has no fields: all its state is in the

@@ -20,7 +20,7 @@ pub const SESSION_TTL_MS: u64 = 30_000;
 /// Maximum number of applied writes that are saved, to detect retries, for a placement group
 /// without a member. A placement group with more keeps its last member, until the clients
 /// acknowledge these writes or their sessions end.
-pub const SAVED_WINDOWS_MAX: usize = 65_536;
+pub const SAVED_DEDUP_ENTRIES_MAX: usize = 65_536;
 /// Maximum length of a session's label, in bytes.
 pub const LABEL_BYTES_MAX: usize = 256;
 /// Maximum length of a symbolic link's target, in bytes.
@@ -38,7 +38,7 @@ pub const TOMBSTONE_TTL_NS: i64 = 15 * 60 * 1_000_000_000;
 pub const REMEMBERED_TRUNCATES_MAX: usize = 64;
 /// Maximum number of requests for one S3 key whose replies were lost, and that S3 may still
 /// execute. At the limit, no new request for the key starts.
-pub const DANGLING_PER_KEY_MAX: usize = 64;
+pub const DANGLING_REQUESTS_PER_KEY_MAX: usize = 64;
 /// Delay in milliseconds before a client retries a request that got `FsError::Again`.
 pub const RETRY_DELAY_MS: u32 = 5;
 /// Maximum number of path components in one query.

@@ -26,7 +26,7 @@ impl Machine {
                 }
                 Ok(QueryReply::Attr(n.attr()))
             }
-            Query::GetAttr(inode) | Query::Version(inode) | Query::Compare(inode) => {
+            Query::GetAttr(inode) | Query::Version(inode) | Query::CompareWithS3(inode) => {
                 Ok(QueryReply::Attr(r.inode(*inode)?.attr()))
             }
             Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit } => {
@@ -35,9 +35,9 @@ impl Machine {
             }
             Query::Fetch(..) => Ok(QueryReply::Fetched(None)),
             Query::Locked(..)
-            | Query::Closing(_)
+            | Query::AnnounceClose(_)
             | Query::Rights(_)
-            | Query::Held(_)
+            | Query::BytesOnNodes(_)
             | Query::Handles { .. } => Err(FsError::Invalid("this query needs a session".into())),
             Query::IsWriteThrough(inode) => r
                 .inode(*inode)
@@ -56,15 +56,15 @@ impl Machine {
                 Ok(QueryReply::Attr(r.inode(parent)?.attr()))
             }
             Query::Jobs => Ok(QueryReply::Jobs(r.jobs()?)),
-            Query::Map { have, .. } => {
+            Query::Map { known_version, .. } => {
                 let map = r.map()?;
-                Ok(QueryReply::Map((map.version > *have).then_some(map)))
+                Ok(QueryReply::Map((map.version > *known_version).then_some(map)))
             }
             Query::StatFs => {
                 let map = r.map()?;
                 // Nodes that are still `Joining` store no data, so their capacity doesn't count.
                 let alive = map.nodes.iter().filter(|n| n.state != NodeState::Joining);
-                let devices = alive.filter(|n| !map.is_in_memory(n.id));
+                let devices = alive.filter(|n| !map.is_memory_node(n.id));
                 Ok(QueryReply::StatFs(StatFs {
                     inodes: r.counter(Counter::Inodes)?,
                     used_bytes: r.counter(Counter::UsedBytes)?,

@@ -8,7 +8,7 @@ use crate::state::counters::Counter;
 use crate::state::dirtiness::Phase;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{Generation, InodeId, Lineage, VolumeId};
-use ebb_metaplane_protocol::admin::Sizing;
+use ebb_metaplane_protocol::admin::SizingLimits;
 use ebb_metaplane_protocol::flush::{IngestAttrs, IngestObject};
 use ebb_metaplane_protocol::query::{DirEntry, KnownPart, PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::xattr::{
@@ -69,10 +69,10 @@ pub struct Revalidation {
     /// The etag that the object has if it is unchanged.
     pub etag: String,
     /// When the file was last compared with its object in S3.
-    pub validated: Time,
+    pub validated_at: Time,
     /// The file's current lineage. It is passed back in
-    /// [`ebb_metaplane_protocol::flush::Adopt::lineage`], so that a result is ignored if the
-    /// content was replaced meanwhile.
+    /// [`ebb_metaplane_protocol::flush::OutsideChange::lineage`], so that a result is ignored if
+    /// the content was replaced meanwhile.
     pub lineage: Lineage,
 }
 
@@ -90,9 +90,9 @@ pub struct MachineCounts {
     /// Number of S3 keys that wait for a delete, or for a lookup after a lost reply.
     pub pending_keys: u64,
     /// Number of queued messages for primaries that aren't acknowledged yet.
-    pub notices: u64,
+    pub primary_notices: u64,
     /// Number of directory renames whose subtrees are not completely traversed yet.
-    pub moves: u64,
+    pub dir_renames: u64,
     /// Number of open client sessions.
     pub sessions: u64,
     /// The desired number of data nodes.
@@ -101,7 +101,7 @@ pub struct MachineCounts {
     /// with this many.
     pub wake_nodes: u32,
     /// Limits of automatic sizing, if it is on.
-    pub sizing: Option<Sizing>,
+    pub sizing: Option<SizingLimits>,
     /// Whether the cluster is shutting down.
     pub shutting_down: bool,
     /// Whether `ebb down` has confirmed the shutdown, so that no leader cancels it.
@@ -118,10 +118,10 @@ pub struct PendingWork {
     /// Number of S3 keys that wait for a delete, or for a lookup after a lost reply.
     pub pending_keys: u64,
     /// Number of queued messages for primaries that aren't acknowledged yet.
-    pub notices: u64,
+    pub primary_notices: u64,
     /// Number of directory renames whose subtrees are not completely traversed, plus 1 if volume
     /// ids must be corrected, plus 1 if ended jobs must be removed.
-    pub moves: u64,
+    pub dir_renames: u64,
     /// 1 if there are unlinked files that are kept for open leases.
     pub lingering: u64,
     /// 1 if there are messages to other metadata shards.
@@ -187,7 +187,7 @@ impl Reader<'_> {
     /// with its own. It takes as many entries as directly precede `inode` with known attributes, up
     /// to `most`. So the prefetch doubles at each miss for a program that reads the directory in
     /// order, and stays small for random access.
-    pub fn due_after(&self, inode: InodeId, most: usize) -> FsResult<Vec<InodeId>> {
+    pub fn entries_to_prefetch_after(&self, inode: InodeId, most: usize) -> FsResult<Vec<InodeId>> {
         let n = self.inode(inode)?;
         let dir = be(n.parent.0);
         let before = self.0.scan(
@@ -208,7 +208,7 @@ impl Reader<'_> {
     /// Returns the S3 key and the expected etag for the HEAD request that completes an inode's
     /// attributes. `None`: they are complete. For a directory without a known marker object,
     /// returns the marker's key and an empty etag.
-    pub fn attrs_source(&self, inode: InodeId) -> FsResult<Option<(String, String)>> {
+    pub fn key_and_etag_for_head(&self, inode: InodeId) -> FsResult<Option<(String, String)>> {
         let n = self.inode(self.file_of(inode)?)?;
         if n.attrs_complete {
             return Ok(None);
@@ -365,7 +365,7 @@ impl Reader<'_> {
         Ok(Some(Revalidation {
             key: b.key.clone(),
             etag: b.etag.clone(),
-            validated: n.validated,
+            validated_at: n.validated,
             lineage: n.layout.lineage,
         }))
     }
@@ -379,7 +379,7 @@ impl Reader<'_> {
 
     /// Returns whether `stat` may use the size and time from S3's listing, without a HEAD request.
     /// `None` if no directory above the inode sets this
-    /// ([`LISTING_IS_ENOUGH`](ebb_metaplane_protocol::xattr::LISTING_IS_ENOUGH)).
+    /// ([`LISTING_IS_ENOUGH_XATTR`](ebb_metaplane_protocol::xattr::LISTING_IS_ENOUGH_XATTR)).
     pub fn listing_is_enough(&self, inode: InodeId) -> FsResult<Option<bool>> {
         self.nearest_setting(inode, listing_is_enough_of)
     }
@@ -426,7 +426,7 @@ impl Reader<'_> {
     /// Whether an S3 listing that began at `begun` contradicts a clean inode: `listed` has another
     /// etag, was written later, or is `None`. Reads only one record in the usual case, since
     /// directories may have millions of entries.
-    pub fn is_contradicted(
+    pub fn is_contradicted_by_listing(
         &self,
         inode: InodeId,
         begun: Time,
@@ -449,7 +449,7 @@ impl Reader<'_> {
 
     /// Returns up to `limit` S3 keys from `from` up to `end` (exclusive), in order, each with the
     /// inode that owns its object.
-    pub fn stored_at(
+    pub fn key_owners_in_range(
         &self,
         from: &str,
         end: Option<&str>,
@@ -473,12 +473,12 @@ impl Reader<'_> {
     pub fn pending_work(&self) -> FsResult<PendingWork> {
         Ok(PendingWork {
             pending_keys: self.counter(Counter::PendingKeys)?,
-            notices: self.counter(Counter::Notices)?,
+            primary_notices: self.counter(Counter::Notices)?,
             // Directory renames, corrections of volume ids and the removal of jobs share one count,
             // because one loop of the leader does all three.
-            moves: self.counter(Counter::Moves)?
-                + u64::from(self.is_stamping()?)
-                + u64::from(self.has_job_steps(self.clock()?)?),
+            dir_renames: self.counter(Counter::Moves)?
+                + u64::from(self.is_volume_pass_running()?)
+                + u64::from(self.has_jobs_to_clean_up(self.clock()?)?),
             lingering: u64::from(self.any_with_prefix(&[UNLINKED_LEASED_TABLE])),
             messages: u64::from(self.any_with_prefix(&[OUTBOX_TABLE])),
         })
@@ -493,12 +493,12 @@ impl Reader<'_> {
             dirty_inodes: self.counter(Counter::DirtyInodes)?,
             dirty_oldest: oldest.first().map(|(k, _)| time_at(k, 1)).transpose()?,
             pending_keys: self.counter(Counter::PendingKeys)?,
-            notices: self.counter(Counter::Notices)?,
-            moves: self.counter(Counter::Moves)?,
+            primary_notices: self.counter(Counter::Notices)?,
+            dir_renames: self.counter(Counter::Moves)?,
             sessions: self.counter(Counter::Sessions)?,
             desired_nodes: self.counter(Counter::DesiredNodes)? as u32,
             wake_nodes: self.counter(Counter::WakeNodes)? as u32,
-            sizing: Sizing::from_bits(self.counter(Counter::Sizing)?),
+            sizing: SizingLimits::from_bits(self.counter(Counter::Sizing)?),
             shutting_down: self.counter(Counter::ShuttingDown)? != 0,
             is_down: self.counter(Counter::ShuttingDown)? == crate::nodes::map::SHUTDOWN_FINAL,
             lost_files: self.lost_files()?,

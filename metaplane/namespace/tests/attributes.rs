@@ -49,7 +49,7 @@ fn a_change_has_the_time_at_which_its_client_made_it() {
     let made = w.read().attr(f.inode).expect("there").0.ctime;
     let commit = |mtime: i64, set| CommitWrite {
         inode: f.inode,
-        ends: f.ends.clone(),
+        end_offsets: f.ends.clone(),
         mtime: Some(Time(mtime)),
         set,
     };

@@ -53,7 +53,7 @@ impl Client {
             }
             (9, Some((inode, _, generation))) => Op::Commit(CommitWrite {
                 inode,
-                ends: vec![(generation, 7)],
+                end_offsets: vec![(generation, 7)],
                 mtime: None,
                 set: SetAttr::default(),
             }),
@@ -93,7 +93,7 @@ fn commands_do_the_same_together_and_one_by_one() {
             cluster: ClusterId(7),
             pg_count: 4,
             incarnation: Incarnation(0),
-            backed: false,
+            lists_root_from_s3: false,
             access: Default::default(),
         }];
         first.extend((0..SESSIONS).map(|n| Command::OpenSession {

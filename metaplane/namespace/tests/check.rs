@@ -4,7 +4,7 @@
 use crate::common::{World, check, dump, seeds};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::FileKind;
-use ebb_metaplane_protocol::check::{Finding, Repair, Rule};
+use ebb_metaplane_protocol::check::{Finding, Invariant, Repair};
 use ebb_metaplane_protocol::command::{Command, CommandReply, LogEntry};
 use ebb_metaplane_protocol::dump::{LoadStep, Record};
 use ebb_metaplane_protocol::lock::{Lock, LockMode};
@@ -135,7 +135,7 @@ fn each_lost_record_is_found_and_derived_ones_are_made_again() {
         }
         let mut left = check_and_repair(&mut kv);
         // The number of groups is stored twice, and it isn't known which one is right.
-        left.retain(|f| f.rule != Rule::Map);
+        left.retain(|f| f.rule != Invariant::Map);
         assert!(left.is_empty(), "without {}: {left:#?}", k.escape_ascii());
         let lost = (k[0] == b'I').then(|| u64::from_be_bytes(k[1..9].try_into().expect("an id")));
         let reached: BTreeSet<InodeId> = tree(&kv).values().map(|(id, _)| *id).collect();
@@ -192,7 +192,7 @@ fn damage_ends_as_a_sound_state() {
         }
         println!("seed {seed}");
         let left = check_and_repair(&mut kv);
-        let unreadable = |f: &Finding| f.rule == Rule::Readable || f.rule == Rule::Map;
+        let unreadable = |f: &Finding| f.rule == Invariant::Readable || f.rule == Invariant::Map;
         assert!(left.iter().all(unreadable), "seed {seed}: {left:#?}");
         let after = inodes(&kv);
         let reached = tree(&kv).len();
@@ -233,7 +233,7 @@ fn repairs_of_sound_records_change_nothing() {
     let mut kv = w.kv.clone();
     let findings: Vec<Finding> = all
         .into_iter()
-        .map(|r| Finding { rule: Rule::Readable, what: String::new(), repair: Some(r) })
+        .map(|r| Finding { rule: Invariant::Readable, what: String::new(), repair: Some(r) })
         .collect();
     repair(&mut kv, &findings);
     for (k, v) in &w.kv.0 {

@@ -165,7 +165,7 @@ fn inode_ids_are_never_reused() {
         cluster: ClusterId(7),
         pg_count: 64,
         incarnation: Incarnation(2),
-        backed: true,
+        lists_root_from_s3: true,
         access: Default::default(),
     });
     // A mount that missed the restart must not take another client's session for its own.
@@ -347,7 +347,7 @@ fn an_expired_writer_is_fenced_and_its_acked_bytes_count() {
 fn commit(h: &OpenFile) -> ebb_metaplane_protocol::op::CommitWrite {
     ebb_metaplane_protocol::op::CommitWrite {
         inode: h.inode,
-        ends: h.ends.clone(),
+        end_offsets: h.ends.clone(),
         mtime: None,
         set: SetAttr::default(),
     }
@@ -363,8 +363,8 @@ fn a_session_ending_fences_only_the_files_that_it_held_for_writing() {
     w.settle_all();
     let _ = w.op(dead, Op::Regrant { handle: h.handle, write: true, write_end: 0 });
     w.done(Command::EndSessions(vec![dead]));
-    let fenced: Vec<_> = w.read().notices(0, 10).expect("readable");
-    assert!(matches!(&fenced[..], [(_, Notice::Fence { inode, .. })] if *inode == h.inode));
+    let fenced: Vec<_> = w.read().queued_primary_notices(0, 10).expect("readable");
+    assert!(matches!(&fenced[..], [(_, PrimaryNotice::Fence { inode, .. })] if *inode == h.inode));
 }
 
 #[test]

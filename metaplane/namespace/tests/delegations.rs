@@ -3,9 +3,9 @@
 use crate::common::*;
 use ebb_client::delegated::{Decided, Delegated, New, Now, Queue};
 use ebb_dataplane_protocol::*;
-use ebb_metaplane_protocol::batch::{ALL, Batched, Change};
+use ebb_metaplane_protocol::batch::{ALL_DELEGATIONS, BatchReply, Change};
 use ebb_metaplane_protocol::command::{Command, CommandReply, LogEntry};
-use ebb_metaplane_protocol::job::Purpose;
+use ebb_metaplane_protocol::job::TmpfilePurpose;
 use ebb_metaplane_protocol::op::{Op, RENAME_EXCHANGE, Replace};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 use ebb_namespace::Machine;
@@ -57,7 +57,7 @@ fn operations(d: InodeId) -> Vec<Op> {
 }
 
 fn waits(r: &FsResult<ebb_metaplane_protocol::command::OpOutcome>) -> bool {
-    matches!(r, Err(FsError::Again { why, .. }) if why == ebb_namespace::why::DELEGATED)
+    matches!(r, Err(FsError::Again { why, .. }) if why == ebb_namespace::why::DELEGATED_REASON)
 }
 
 #[test]
@@ -78,9 +78,9 @@ fn no_other_session_adds_a_name_to_a_delegated_directory() {
     // The holder can go on. A return needs the delegation's own session.
     w.create(a, d, "second").expect("create");
     w.give_back(b, d);
-    w.give_back(b, ALL);
+    w.give_back(b, ALL_DELEGATIONS);
     assert!(w.create(b, d, "third").is_err());
-    let back = Op::Batch(batch(w.log.len() as u64, vec![Change::returns(d)], &[]));
+    let back = Op::Batch(batch(w.log.len() as u64, vec![Change::delegation_return(d)], &[]));
     w.op(a, back.clone()).expect("given back");
     w.put_file(b, d, "third", b"3");
     assert!(!w.delegate(b, d), "another session has open files there");
@@ -99,7 +99,10 @@ fn a_sessions_end_takes_its_delegations_and_its_unnamed_files_along() {
     assert_eq!(w.read().counts().expect("readable").inodes, before + 5);
     let pg = PgId::of(files[0].inode, StripeIndex(0), 64);
     assert!(
-        w.read().held_in(pg, u64::MAX, None, 100).expect("readable").contains(&files[0].inode),
+        w.read()
+            .dirty_inodes_at_risk(pg, u64::MAX, None, 100)
+            .expect("readable")
+            .contains(&files[0].inode),
         "a node may have data that S3 doesn't have (I2)"
     );
     w.done(Command::EndSessions(vec![a]));
@@ -198,7 +201,7 @@ fn an_open_file_gets_a_handle_before_a_request_removes_its_conflict_name() {
     let (mut core, instant, day) =
         (Delegated::new(Queue::new(0, 999), ()), Instant::now(), Time(0));
     let (applied, listing) = (w.batch(a, vec![], &[d]), w.read().listing(a, d).expect("readable"));
-    let reply = Batched { applied, listings: Vec::from_iter(listing), ..Batched::default() };
+    let reply = BatchReply { applied, listings: Vec::from_iter(listing), ..BatchReply::default() };
     core.ended(&batch(0, vec![], &[d]), Some(reply), instant, instant);
     let new = New { kind: FileKind::File, mode: 0, uid: 0, gid: 0, inline_data: None };
     let Decided::Made(file) = core.make(d, b"f", new, Now { instant, day }) else { panic!("asks") };
@@ -231,7 +234,7 @@ fn a_shutdown_takes_queued_files_until_their_delegation_is_returned() {
     assert_eq!(w.reserve(a).map(drop), Err(FsError::ShuttingDown));
     w.make(a, d, "f", None).expect("the create was answered before the shutdown");
     assert!(w.batch(a, vec![], &[]).is_recalled);
-    w.give_back(a, ALL);
+    w.give_back(a, ALL_DELEGATIONS);
     assert!(!w.delegate(a, d) && w.make(a, d, "late", None).is_none());
     assert_eq!(w.publish(&mut late, d, "late").map(drop), Err(FsError::ShuttingDown));
     assert_eq!(w.names(d), ["f", "first"]);
@@ -244,7 +247,7 @@ fn reserved_files_count_among_the_handles_of_their_session() {
     let (mut w, a, ..) = delegated();
     // Not by `World::apply`, whose checks of this many files take long.
     let mut reserve = |n: u32| {
-        let op = Op::Reserve { purpose: Purpose::Bucket, shard: 0, dir: ROOT };
+        let op = Op::CreateTmpfile { purpose: TmpfilePurpose::Bucket, shard: 0, dir: ROOT };
         let sequence = Sequence(100 + u64::from(n));
         let commands = vec![Command::Client { session: a, sequence, answered_below: sequence, op }];
         Machine::apply(&mut w.kv, &LogEntry { now: Time(w.now), commands }).remove(0)
@@ -262,7 +265,7 @@ fn a_rename_that_makes_keys_very_long_waits_for_the_delegations_below() {
     let deep = (0..3).fold(ROOT, |above, _| w.mkdir(b, above, &long).expect("made"));
     assert!(is_again(&w.rename(b, (ROOT, "d"), (deep, "d"))));
     w.make(a, d, &long, None).expect("its key fits");
-    w.give_back(a, ALL);
+    w.give_back(a, ALL_DELEGATIONS);
     assert_eq!(w.rename(b, (ROOT, "d"), (deep, "d")), Err(FsError::NameTooLong));
 }
 

@@ -11,9 +11,18 @@ use ebb_namespace::{LookupState, Origin};
 
 const ROOT: InodeId = InodeId::ROOT;
 
-fn attrs(kind: FileKind, complete: bool) -> IngestAttrs {
-    let (more, foreign) = (More::None, false);
-    IngestAttrs { kind, mode: 0o644, uid: 0, gid: 0, mtime: Time(5), more, complete, foreign }
+fn attrs(kind: FileKind, is_from_head: bool) -> IngestAttrs {
+    let (more, has_foreign_metadata) = (RareAttrs::None, false);
+    IngestAttrs {
+        kind,
+        mode: 0o644,
+        uid: 0,
+        gid: 0,
+        mtime: Time(5),
+        more,
+        is_from_head,
+        has_foreign_metadata,
+    }
 }
 fn file(w: &World, prefix: &str, name: &str, complete: bool) -> IngestEntry {
     let key = format!("{prefix}{name}");
@@ -34,7 +43,7 @@ fn ingest(
     page: Option<IngestPage>,
 ) -> CommandReply {
     let listed_at = w.read().sequence().expect("readable");
-    w.apply(Command::Ingest { dir, listed_at, entries, page })
+    w.apply(Command::Ingest { dir, applied_count_at_listing: listed_at, entries, page })
 }
 
 #[test]
@@ -55,10 +64,10 @@ fn a_bucket_appears_page_by_page() {
     assert_eq!(w.read().lookup_state(ROOT, b"nope"), Ok(LookupState::Absent));
     let d = w.lookup(ROOT, "d").expect("there").inode;
     assert_eq!(
-        w.read().directory_origin(d),
+        w.read().prefix_and_listing_state(d),
         Ok(("d/".into(), Origin::Listing { continuation: String::new() }))
     );
-    assert_eq!(w.read().incomplete_under(ROOT, 10), Ok(vec![d]));
+    assert_eq!(w.read().unlisted_dirs_under(ROOT, 10), Ok(vec![d]));
     assert_eq!(w.read().counts().expect("readable").dirty_inodes, 0, "lookups make nothing dirty");
 }
 
@@ -68,8 +77,10 @@ fn a_listing_of_a_path_is_not_put_into_a_directory_that_left_it() {
     let mut w = World::format(true);
     let s = w.session();
     let d = w.mkdir(s, ROOT, "d").expect("made");
-    let found =
-        |key: &str| IngestEntry { object: Some(IngestObject::none_at(key.into())), ..dir("sub") };
+    let found = |key: &str| IngestEntry {
+        object: Some(IngestObject::without_marker(key.into())),
+        ..dir("sub")
+    };
     w.rename(s, (ROOT, "d"), (ROOT, "e")).expect("renamed");
     ingest(&mut w, d, vec![found("d/sub/")], None);
     assert!(w.names(d).is_empty(), "the entry belongs to the old path");
@@ -90,20 +101,20 @@ fn attributes_come_before_anyone_sees_or_changes_them() {
         w.read().lookup_state(ROOT, b"a"),
         Ok(LookupState::Found { needs_attrs: true, .. })
     ));
-    assert_eq!(w.read().attrs_source(id), Ok(Some(("a".into(), etag.clone()))));
+    assert_eq!(w.read().key_and_etag_for_head(id), Ok(Some(("a".into(), etag.clone()))));
     let chmod = Op::SetAttr { inode: id, set: SetAttr { mode: Some(0o600), ..SetAttr::default() } };
     assert!(is_again(&w.op(s, chmod.clone())));
     // The file is a symbolic link. The HEAD of another object is ignored.
     let link = IngestAttrs {
         kind: FileKind::Symlink,
-        more: More::Target(b"target".to_vec()),
+        more: RareAttrs::Target(b"target".to_vec()),
         ..attrs(FileKind::File, true)
     };
     w.done(Command::SetIngestAttrs(vec![(id, "\"other\"".into(), link.clone())]));
     assert_eq!(w.attr(id).kind, FileKind::File);
     w.done(Command::SetIngestAttrs(vec![(id, etag, link)]));
     assert_eq!(w.attr(id).kind, FileKind::Symlink);
-    assert_eq!(w.read().attrs_source(id), Ok(None));
+    assert_eq!(w.read().key_and_etag_for_head(id), Ok(None));
     w.op(s, chmod).expect("chmod");
 }
 
@@ -117,7 +128,12 @@ fn a_late_listing_brings_nothing_back() {
     let listed_at = w.read().sequence().expect("readable");
     ingest(&mut w, ROOT, vec![a.clone()], None);
     w.unlink(s, ROOT, "a").expect("unlink");
-    let late = Command::Ingest { dir: ROOT, listed_at, entries: vec![a], page: None };
+    let late = Command::Ingest {
+        dir: ROOT,
+        applied_count_at_listing: listed_at,
+        entries: vec![a],
+        page: None,
+    };
     w.done(late.clone());
     assert!(w.names(ROOT).is_empty(), "its delete is pending");
     w.settle_all();
@@ -204,7 +220,12 @@ fn a_late_listing_brings_no_directory_back_of_which_much_was_deleted_before() {
     w.op(s, Op::Rmdir { parent: ROOT, name: b"d".to_vec() }).expect("rmdir");
     deletes(&mut w);
     assert!(w.bucket.objects.is_empty());
-    w.done(Command::Ingest { dir: ROOT, listed_at, entries: vec![dir("d")], page: None });
+    w.done(Command::Ingest {
+        dir: ROOT,
+        applied_count_at_listing: listed_at,
+        entries: vec![dir("d")],
+        page: None,
+    });
     assert!(w.names(ROOT).is_empty());
     // Later listings are applied.
     ingest(&mut w, ROOT, vec![dir("d")], None);
@@ -254,7 +275,7 @@ fn an_outside_change_is_adopted_only_when_nothing_is_dirty() {
     let r = w.read().revalidation(id).expect("readable").expect("clean");
     let etag = w.bucket.foreign_put("a", b"22");
     let object = Some(ForeignObject { etag, size: 2, attrs: attrs(FileKind::File, true) });
-    let adopt = Command::Adopt(vec![Adopt {
+    let adopt = Command::Adopt(vec![OutsideChange {
         inode: id,
         lineage: r.lineage,
         old_etag: Some(r.etag.clone()),
@@ -290,7 +311,7 @@ fn an_object_deleted_outside_is_gone_and_queues_nothing() {
     let id = w.lookup(ROOT, "a").expect("there").inode;
     let r = w.read().revalidation(id).expect("readable").expect("clean");
     w.bucket.objects.clear();
-    w.done(Command::Adopt(vec![Adopt {
+    w.done(Command::Adopt(vec![OutsideChange {
         inode: id,
         lineage: r.lineage,
         old_etag: Some(r.etag),
@@ -318,7 +339,7 @@ fn an_open_file_whose_object_is_deleted_outside_has_no_claim_to_its_key() {
         }
         w.bucket.objects.clear();
         let (lineage, old_etag) = (r.lineage, Some(r.etag));
-        w.done(Command::Adopt(vec![Adopt { inode, lineage, old_etag, object: None }]));
+        w.done(Command::Adopt(vec![OutsideChange { inode, lineage, old_etag, object: None }]));
         assert_eq!((w.attr(inode).nlink, check(&w.kv)), (0, vec![]));
         w.expected.remove(&inode);
         // The same bytes have the same etag.
@@ -356,7 +377,12 @@ fn forgotten_deletes_refuse_listings_that_are_older() {
         w.settle_all();
         w.now += 2 * ebb_namespace::limits::TOMBSTONE_TTL_NS;
     }
-    let old = Command::Ingest { dir: ROOT, listed_at, entries: vec![], page: None };
+    let old = Command::Ingest {
+        dir: ROOT,
+        applied_count_at_listing: listed_at,
+        entries: vec![],
+        page: None,
+    };
     assert!(matches!(w.apply(old), CommandReply::Refused(_)));
 }
 
@@ -377,7 +403,7 @@ fn an_outside_change_under_a_pending_chmod_or_rename_is_no_conflict() {
     w.expected.insert(b, b"also theirs".to_vec());
     let layout = w.read().control_grant(b).expect("it lives").layout;
     let object = Some(ForeignObject { etag, size: 11, attrs: attrs(FileKind::File, true) });
-    w.done(Command::Adopt(vec![Adopt {
+    w.done(Command::Adopt(vec![OutsideChange {
         inode: b,
         lineage: layout.lineage,
         old_etag: layout.backing.map(|b| b.etag),

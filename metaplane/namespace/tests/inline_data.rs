@@ -3,7 +3,7 @@
 
 use crate::common::{World, batch, making};
 use ebb_dataplane_protocol::*;
-use ebb_metaplane_protocol::batch::{Act, CHANGES_MAX, Change, Stat};
+use ebb_metaplane_protocol::batch::{CHANGES_PER_BATCH_MAX, Change, ChangeKind, DelegatedAttrs};
 use ebb_metaplane_protocol::op::{Op, Replace};
 use ebb_metaplane_protocol::{FsError, Time};
 
@@ -18,7 +18,9 @@ fn a_change_that_breaks_a_rule_is_dropped() {
         (s, dir, w.batch(s, vec![], &[dir]).numbers.first().expect("numbers"))
     });
     let (good, next) = (making(first + 1, dir, "good", None), first + 2);
-    assert!(w.op(s, Op::Batch(batch(99, vec![good.clone(); CHANGES_MAX + 1], &[]))).is_err());
+    assert!(
+        w.op(s, Op::Batch(batch(99, vec![good.clone(); CHANGES_PER_BATCH_MAX + 1], &[]))).is_err()
+    );
     w.make(s, dir, "used", None).expect("made");
     let wrong = [
         (first, dir, "f", 1),
@@ -32,7 +34,7 @@ fn a_change_that_breaks_a_rule_is_dropped() {
     ];
     for (number, parent, name, length) in wrong {
         let (mut w, wrong) = (w.clone(), making(number, parent, name, Some(&vec![7; length])));
-        assert_eq!(w.batch(s, vec![good.clone(), wrong], &[]).dropped_in, [parent]);
+        assert_eq!(w.batch(s, vec![good.clone(), wrong], &[]).dirs_with_dropped_changes, [parent]);
         assert!(w.names(dir) == ["good", "used"] && w.tree().len() == 4, "{number} {name}");
     }
 }
@@ -46,8 +48,8 @@ fn a_queued_chmod_keeps_the_etag_of_a_file_that_never_got_its_inline_data() {
     assert!(w.delegate(s, dir));
     let inode = w.make(s, dir, "f", None).expect("made");
     let before = w.attr(inode);
-    let stat = Stat { mode: 0, ctime: Time(w.now), ..Stat::from(&before) };
-    let act = Act::Set { lineage: before.lineage, stat, inline_data: None };
+    let stat = DelegatedAttrs { mode: 0, ctime: Time(w.now), ..DelegatedAttrs::from(&before) };
+    let act = ChangeKind::Set { lineage: before.lineage, stat, inline_data: None };
     assert!(w.queue(s, Change { dir, inode, act }));
     assert_eq!((w.attr(inode).mode, w.attr(inode).etag), (0, before.etag));
 }

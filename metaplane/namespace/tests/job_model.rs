@@ -5,7 +5,7 @@
 use crate::common::{OpenFile, World, seeds};
 use crate::jobs::{begin, step_jobs};
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::job::Purpose;
+use ebb_metaplane_protocol::job::TmpfilePurpose;
 use ebb_metaplane_protocol::op::{Op, Replace};
 use ebb_metaplane_protocol::{Command, FsError};
 use rand::rngs::StdRng;
@@ -81,7 +81,7 @@ impl Model {
     }
 
     fn leader_step(&mut self) -> &'static str {
-        self.w.done(Command::JobStep(self.rng.random_range(1..3)));
+        self.w.done(Command::CleanUpJobs(self.rng.random_range(1..3)));
         let held: Vec<bool> = self.jobs.values().map(|job| self.is_held(job)).collect();
         self.jobs.values_mut().zip(held).for_each(|(job, is_held)| job.has_ended = !is_held);
         "the leader took a step"
@@ -90,7 +90,7 @@ impl Model {
     fn put_step(&mut self, session: SessionId, name: String) -> &'static str {
         if self.puts.len() < 3 {
             let (dir, size) = (self.dir(), self.rng.random_range(1..50));
-            let purpose = if dir.1 == 0 { Purpose::Bucket } else { Purpose::Job };
+            let purpose = if dir.1 == 0 { TmpfilePurpose::Bucket } else { TmpfilePurpose::Job };
             let mut file = self.w.reserve_for(session, purpose).expect("made");
             self.w.write(&mut file, 0, &vec![7; size as usize]).expect("written");
             self.puts.push((file, dir, size));

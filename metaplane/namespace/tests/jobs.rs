@@ -4,10 +4,10 @@ use crate::common::{READ, World, check, dump};
 use crate::shards::{self, SESSION, SHARDS, TOP};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::command::{Command, CommandReply, OpOutcome, Prepare, ShardCommand};
-use ebb_metaplane_protocol::job::{HOLD_MS_MAX, JOBS_MAX, Purpose, RESERVED};
+use ebb_metaplane_protocol::job::{HOLD_MS_MAX, JOBS_MAX, RESERVED_DIR_NAME, TmpfilePurpose};
 use ebb_metaplane_protocol::op::{Op, OpenMode, Replace};
-use ebb_metaplane_protocol::shards::of_name;
-use ebb_metaplane_protocol::xattr::{REPLICAS, XattrMode};
+use ebb_metaplane_protocol::shards::shard_of_root_name;
+use ebb_metaplane_protocol::xattr::{REPLICAS_XATTR, XattrMode};
 use ebb_metaplane_protocol::{FsError, FsResult, JobHints, JobInfo, NodeCall, Time};
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -34,7 +34,7 @@ fn register(w: &mut World, store: u128) -> CoreRef {
     let call = NodeCall::Register {
         name: String::new(),
         store,
-        known_as: None,
+        stored_node_id: None,
         host,
         ports,
         capacity_bytes: 1 << 30,
@@ -49,10 +49,10 @@ fn register(w: &mut World, store: u128) -> CoreRef {
 /// Does what the leader's loop does. Returns the number of commands.
 pub(crate) fn step_jobs(w: &mut World, names: u32) -> usize {
     for steps in 0..10_000 {
-        if !w.read().has_job_steps(Time(w.now)).expect("readable") {
+        if !w.read().has_jobs_to_clean_up(Time(w.now)).expect("readable") {
             return steps;
         }
-        w.done(Command::JobStep(names));
+        w.done(Command::CleanUpJobs(names));
     }
     panic!("the removal of jobs doesn't end");
 }
@@ -154,7 +154,7 @@ fn no_name_crosses_the_border_of_a_job_and_only_look_ups_find_it() {
     w.link(s, f.inode, one, "made first").expect("named");
     w.close(f).expect("closed");
     // But not outside, if it was made for a job.
-    for purpose in [Purpose::Job, Purpose::JobInMemory] {
+    for purpose in [TmpfilePurpose::Job, TmpfilePurpose::JobInMemory] {
         let mut f = w.reserve_for(s, purpose).expect("made");
         assert_eq!(w.link(s, f.inode, d, "x"), Err(FsError::CrossDevice));
         assert_eq!(w.add(&mut f, d, "x", Replace::Any), Err(FsError::CrossDevice));
@@ -244,7 +244,11 @@ fn a_jobs_file_is_lost_with_its_only_node_and_goes_with_the_job() {
     let pg = PgId::of(file, StripeIndex(0), 64);
     let cut_off = w.read().sequence().expect("readable");
     assert_eq!(w.read().may_replace_member(pg, cut_off), Ok(false));
-    w.done(Command::AbandonInodes { node, cut_off, inodes: vec![file] });
+    w.done(Command::AbandonInodes {
+        node,
+        applied_count_at_lease_end: cut_off,
+        inodes: vec![file],
+    });
     assert_eq!(w.read().may_replace_member(pg, cut_off), Ok(true));
     let lost = w.lookup(job.dir, "f").expect("the name stays").inode;
     assert!(matches!(w.open(s, lost, READ), Err(FsError::Io(_))));
@@ -262,12 +266,12 @@ fn a_memory_node_gets_only_files_of_latency_sensitive_jobs() {
     let mut w = World::new();
     let s = w.session();
     let [device, memory] =
-        [Medium::Device, Medium::Memory].map(|m| register(&mut w, m.new_store(1)));
+        [Medium::Device, Medium::Memory].map(|m| register(&mut w, m.new_store_id(1)));
     let (fast, plain) = (begin_in_memory(&mut w, s), begin(&mut w, s, "a", 0).expect("begun").dir);
     let [below, copied] = ["below", "copied"].map(|name| w.mkdir(s, fast, name).expect("made"));
-    let (name, value) = (REPLICAS.to_vec(), Some(b"2".to_vec()));
+    let (name, value) = (REPLICAS_XATTR.to_vec(), Some(b"2".to_vec()));
     w.op(s, Op::SetXattr { inode: copied, name, value, how: XattrMode::Any }).expect("set");
-    assert_eq!(Purpose::of(&w.attr(below)), Purpose::JobInMemory);
+    assert_eq!(TmpfilePurpose::of(&w.attr(below)), TmpfilePurpose::JobInMemory);
     for (dir, may) in [(fast, true), (below, true), (copied, false), (plain, false), (ROOT, false)]
     {
         let pg = PgId::of(w.put_file(s, dir, "f", b"bytes"), StripeIndex(0), PgCount::new(64));
@@ -285,7 +289,7 @@ fn a_memory_node_gets_only_files_of_latency_sensitive_jobs() {
 #[test]
 fn one_of_several_shards_has_all_jobs() {
     let mut w = shards::World::new(1);
-    let home = of_name(RESERVED, SHARDS);
+    let home = shard_of_root_name(RESERVED_DIR_NAME, SHARDS);
     let mut dir = ROOT;
     for asked_first in 0..SHARDS {
         let (label, hints) = ("a".to_owned(), JobHints::default());
@@ -302,9 +306,9 @@ fn one_of_several_shards_has_all_jobs() {
         Op::Mkdir { parent, name, mode, uid, gid }
     };
     w.op(home, mkdir(dir, "inside")).expect("made");
-    let there = TOP.into_iter().find(|name| of_name(name.as_bytes(), SHARDS) != home);
+    let there = TOP.into_iter().find(|name| shard_of_root_name(name.as_bytes(), SHARDS) != home);
     let there = there.expect("the names are spread");
-    let other = of_name(there.as_bytes(), SHARDS);
+    let other = shard_of_root_name(there.as_bytes(), SHARDS);
     w.op(other, mkdir(ROOT, there)).expect("made");
 
     let prepare = |to, parent, name: &str| {

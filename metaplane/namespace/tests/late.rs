@@ -3,7 +3,7 @@
 use crate::common::*;
 use ebb_dataplane_protocol::{InlineData, InodeId, Lineage, SessionId};
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::batch::{ALL, Act, Batch, Change, Stat};
+use ebb_metaplane_protocol::batch::{ALL_DELEGATIONS, Batch, Change, ChangeKind, DelegatedAttrs};
 use ebb_metaplane_protocol::command::{Command, OpOutcome};
 use ebb_metaplane_protocol::lock::{Lock, LockMode};
 use ebb_metaplane_protocol::op::CommitWrite;
@@ -74,12 +74,14 @@ impl Paused {
     fn send(&mut self, n: u64, changes: &[Change]) -> FsResult<bool> {
         let batch = Batch { session: self.old, ..batch(1_000 + n, changes.to_vec(), &[]) };
         let outcome = self.w.op(self.new, Op::Batch(batch))?;
-        Ok(matches!(outcome, OpOutcome::Applied(applied) if applied.dropped_in.is_empty()))
+        Ok(
+            matches!(outcome, OpOutcome::Applied(applied) if applied.dirs_with_dropped_changes.is_empty()),
+        )
     }
 
     fn set(&self, inode: InodeId, mode: u32, inline_data: Option<&[u8]>) -> Change {
-        let stat = Stat { mode, ctime: self.at, ..Stat::default() };
-        let act = Act::Set {
+        let stat = DelegatedAttrs { mode, ctime: self.at, ..DelegatedAttrs::default() };
+        let act = ChangeKind::Set {
             lineage: Lineage(1),
             stat,
             inline_data: inline_data.map(|b| InlineData(b.to_vec())),
@@ -88,7 +90,7 @@ impl Paused {
     }
 
     fn remove(&self, inode: InodeId, name: &str) -> Change {
-        let act = Act::Remove { name: name.into(), at: self.at, lineage: Lineage(1) };
+        let act = ChangeKind::Remove { name: name.into(), at: self.at, lineage: Lineage(1) };
         Change { dir: self.dir, inode, act }
     }
 
@@ -103,8 +105,8 @@ impl Paused {
             Use::Read | Use::OpenToWrite => Ok(()),
             Use::Write => w.write(&mut file, 0, b"theirs, longer"),
             Use::WriteWithSlowClock => {
-                let (ends, mtime, set) = (Vec::new(), Some(Time(1)), SetAttr::default());
-                w.op(other, Op::Commit(CommitWrite { inode, ends, mtime, set })).map(drop)
+                let (end_offsets, mtime, set) = (Vec::new(), Some(Time(1)), SetAttr::default());
+                w.op(other, Op::Commit(CommitWrite { inode, end_offsets, mtime, set })).map(drop)
             }
             Use::Lock => {
                 let lock = Lock { owner: 1, start: 0, end: 9, mode: LockMode::Shared, pid: 1 };
@@ -143,7 +145,7 @@ fn a_late_batch_is_applied_once_with_its_inode_numbers_and_waits_for_a_new_holde
     let made = [making(it.number, it.dir, "new", Some(b"new"))];
     assert!(it.w.delegate(it.other, it.dir));
     assert!(is_again(&it.send(1, &made)));
-    it.w.give_back(it.other, ALL);
+    it.w.give_back(it.other, ALL_DELEGATIONS);
     assert_eq!(it.send(1, &made), Ok(true));
     assert_eq!(it.w.lookup(it.dir, "new").expect("there").inode, made[0].inode);
     it.w.unlink(it.other, it.dir, "new").expect("removed");
@@ -209,7 +211,7 @@ fn a_late_rmdir_spares_a_directory_in_which_another_client_has_made_a_name() {
     for (is_used, ahead_ns) in [(false, 0), (true, 0), (true, AHEAD_NS[1])] {
         let mut it = Paused::new();
         let mut mkdir = making(it.number, it.dir, "sub", None);
-        if let Act::Make { kind, .. } = &mut mkdir.act {
+        if let ChangeKind::Make { kind, .. } = &mut mkdir.act {
             *kind = FileKind::Directory;
         }
         let sub = mkdir.inode;
@@ -249,7 +251,7 @@ fn late_inline_data_is_stored_although_its_empty_file_was_flushed_or_written() {
             "a delegation" => {
                 assert!(it.w.delegate(it.other, it.dir));
                 assert_eq!(it.stored(), ["closed", ""], "the flush waits for no inline data");
-                it.w.give_back(it.other, ALL);
+                it.w.give_back(it.other, ALL_DELEGATIONS);
             }
             "a write" => {
                 let mut file = it.w.open(it.other, it.open, WRITE).expect("opened");

@@ -6,7 +6,7 @@ use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::attr::{LINKS_MAX, SetAttr};
 use ebb_metaplane_protocol::command::Command;
-use ebb_metaplane_protocol::flush::{Adopt, FlushPlan};
+use ebb_metaplane_protocol::flush::{FlushPlan, OutsideChange};
 use ebb_metaplane_protocol::op::{Op, OpenMode, RENAME_EXCHANGE};
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -270,7 +270,7 @@ fn an_object_deleted_outside_takes_its_name_along_and_nothing_else() {
     w.bucket.objects.remove(&known.key);
     let open = w.open(s, id, READ).expect("opened");
     let (lineage, old_etag) = (known.lineage, Some(known.etag));
-    w.done(Command::Adopt(vec![Adopt { inode: id, lineage, old_etag, object: None }]));
+    w.done(Command::Adopt(vec![OutsideChange { inode: id, lineage, old_etag, object: None }]));
     assert_eq!((w.names(ROOT), w.attr(id).nlink), (vec!["b".to_owned()], 1));
     let again = w.op(s, Op::Regrant { handle: open.handle, write: false, write_end: 0 });
     assert!(again.is_ok(), "an open file can still be read: {again:?}");
@@ -295,7 +295,7 @@ fn a_foreign_object_at_another_name_takes_that_name_and_nothing_else() {
             ebb_metaplane_protocol::flush::ForeignObject { etag, size: 6, attrs }
         });
         let (lineage, old_etag) = (known.lineage, Some(known.etag));
-        w.done(Command::Adopt(vec![Adopt { inode: link, lineage, old_etag, object }]));
+        w.done(Command::Adopt(vec![OutsideChange { inode: link, lineage, old_etag, object }]));
         assert_eq!(w.attr(id).nlink, 1);
         if replaced {
             let theirs = w.lookup(ROOT, "b").expect("there");
@@ -344,7 +344,7 @@ fn a_change_outside_reaches_all_names() {
     let attrs = attrs_of(&w.bucket.objects["a"]);
     let object = Some(ebb_metaplane_protocol::flush::ForeignObject { etag, size: 7, attrs });
     let (lineage, old_etag) = (known.lineage, Some(known.etag));
-    w.done(Command::Adopt(vec![Adopt { inode: id, lineage, old_etag, object }]));
+    w.done(Command::Adopt(vec![OutsideChange { inode: id, lineage, old_etag, object }]));
     w.expected.insert(id, b"changed".to_vec());
     w.settle_all();
     assert_eq!(body(&w, "b"), b"changed");

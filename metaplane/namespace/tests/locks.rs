@@ -84,7 +84,7 @@ fn a_repeated_lock_is_not_taken_again() {
     take(&mut w, b, f, all, false).expect("free");
     assert_eq!(w.apply(command(0, all)), first, "the remembered reply");
     assert_eq!(take(&mut w, b, f, lock(1, 0, 0, LockMode::Shared), false), Ok(()));
-    let found = w.read().locked(a, f, &all).expect("readable").expect("b's");
+    let found = w.read().conflicting_lock(a, f, &all).expect("readable").expect("b's");
     assert_eq!((found.start, found.end, found.exclusive), (0, 0, false));
 }
 

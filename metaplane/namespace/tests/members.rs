@@ -11,7 +11,7 @@ pub(crate) fn register(w: &mut World, store: u128, boot: u128) -> CoreRef {
     let call = NodeCall::Register {
         name: String::new(),
         store,
-        known_as: None,
+        stored_node_id: None,
         host: "h".into(),
         ports: vec![10],
         capacity_bytes: 1 << 30,
@@ -45,10 +45,10 @@ fn in_sync(from: u64, member: CoreRef) -> Command {
     Command::MemberInSync { pg: PG, from: PgEpoch(from), member }
 }
 fn drop_it(from: u64, member: CoreRef, planned: bool) -> Command {
-    Command::DropMember { pg: PG, from: PgEpoch(from), member, planned }
+    Command::DropMember { pg: PG, from: PgEpoch(from), member, is_planned: planned }
 }
 fn take_over(from: u64, to: CoreRef, keep_old: bool) -> Command {
-    Command::TakeOver { pg: PG, from: PgEpoch(from), to, keep_old }
+    Command::TakeOver { pg: PG, from: PgEpoch(from), to, keeps_old_primary: keep_old }
 }
 
 /// Three nodes. The first one is the group's only member, in epoch 1.
@@ -140,11 +140,11 @@ fn a_move_that_is_given_up_ends_the_epoch_and_changes_nothing_else() {
     let was = entry(&w);
     w.done(Command::PgMoving(PG));
     let version = version(&w);
-    w.done(Command::Stay { pg: PG, from: was.epoch });
+    w.done(Command::CancelPgMove { pg: PG, from: was.epoch });
     let epoch = PgEpoch(was.epoch.0 + 1);
     assert_eq!(entry(&w), PgEntry { epoch, ..was.clone() });
     assert_eq!(self::version(&w).0, version.0 + 1, "its primary gets a new map");
-    refused(&mut w, Command::Stay { pg: PG, from: was.epoch });
+    refused(&mut w, Command::CancelPgMove { pg: PG, from: was.epoch });
     refused(&mut w, Command::SetPg { pg: PG, from: was.epoch, members: Vec::new() });
 }
 
@@ -248,13 +248,13 @@ fn an_abandoned_node_takes_nothing_along_that_others_have() {
     assert!(!shared.is_empty() && !alone.is_empty() && !others.is_empty());
     let cut_off = w.read().sequence().expect("readable");
     let inodes = [shared.clone(), alone.clone(), others.clone()].concat();
-    refused(&mut w, Command::RemoveNode { node: a.node, cut_off });
-    w.done(Command::AbandonInodes { node: a.node, cut_off, inodes });
+    refused(&mut w, Command::RemoveNode { node: a.node, applied_count_at_lease_end: cut_off });
+    w.done(Command::AbandonInodes { node: a.node, applied_count_at_lease_end: cut_off, inodes });
     for f in shared.iter().chain(&others) {
         assert!(w.read().attr(*f).is_ok(), "{f} was given up, but another member has it");
     }
     assert!(alone.iter().all(|f| w.read().attr(*f).is_err()));
-    w.done(Command::RemoveNode { node: a.node, cut_off });
+    w.done(Command::RemoveNode { node: a.node, applied_count_at_lease_end: cut_off });
     let map = w.read().map().expect("readable");
     let e = &map.pgs[usize::from(PG.0)];
     assert_eq!((&e.members[..], e.epoch), (&[b][..], PgEpoch(4)));
@@ -282,12 +282,12 @@ fn a_leaving_node_is_taken_back_only_after_a_restart() {
 fn a_node_that_was_removed_without_groups_may_erase_its_store() {
     let (mut w, _) = pair();
     let (node, cut_off) = (register(&mut w, 77, 1).node, w.read().sequence().expect("readable"));
-    w.done(Command::RemoveNode { node, cut_off });
+    w.done(Command::RemoveNode { node, applied_count_at_lease_end: cut_off });
     let (name, host, known_as) = (String::new(), "h".into(), Some(node));
     let call = NodeCall::Register {
         name,
         store: 77,
-        known_as,
+        stored_node_id: known_as,
         host,
         ports: vec![1],
         capacity_bytes: 1,

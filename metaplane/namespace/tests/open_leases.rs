@@ -19,7 +19,7 @@ fn world_with_open_leases() -> (World, SessionId, InodeId) {
 }
 
 fn lingering(w: &World) -> Vec<InodeId> {
-    w.read().lingering(None, 10).expect("readable")
+    w.read().unlinked_leased_files(None, 10).expect("readable")
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn without_open_leases_nothing_waits() {
 fn needless_and_invalid_requests_change_nothing() {
     let (mut w, s, id) = world_with_open_leases();
     let before = w.kv.0.clone();
-    w.done(Command::Reap(vec![id, InodeId(77), ROOT]));
+    w.done(Command::DeleteUnlinked(vec![id, InodeId(77), ROOT]));
     assert!(w.read().attr(id).is_ok(), "it has a name");
     assert_eq!(w.read().open_under_lease(SessionId(99), id), Ok(None), "an unknown session");
     assert_eq!(w.read().open_under_lease(s, ROOT).expect_err("a directory"), FsError::IsDirectory);

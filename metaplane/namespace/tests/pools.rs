@@ -82,7 +82,7 @@ fn invalid_settings_are_refused() {
     }
     assert_eq!(map(&w), before);
     // Writes would never find enough copies.
-    w.done(Command::SetDesired(2));
+    w.done(Command::SetDesiredNodes(2));
     assert!(
         matches!(set(&mut w, d, Some("3/3")), Err(FsError::Invalid(why)) if why.contains("2 nodes"))
     );
@@ -94,7 +94,7 @@ fn invalid_settings_are_refused() {
         cluster: ClusterId(7),
         pg_count: 300,
         incarnation: Incarnation(1),
-        backed: false,
+        lists_root_from_s3: false,
         access: Default::default(),
     };
     w.done(format);
@@ -143,7 +143,12 @@ fn a_policy_comes_back_from_the_bucket_and_from_a_dump() {
     };
     let found = |w: &mut World, dir, entry| {
         let listed_at = w.read().sequence().expect("readable");
-        w.done(Command::Ingest { dir, listed_at, entries: vec![entry], page: None });
+        w.done(Command::Ingest {
+            dir,
+            applied_count_at_listing: listed_at,
+            entries: vec![entry],
+            page: None,
+        });
     };
     let object = IngestObject { key: "d/".into(), etag: marker.etag.clone(), size: 0 };
     found(&mut w, ROOT, entry("d", Some(object), attrs_of(&marker)));
@@ -156,11 +161,11 @@ fn a_policy_comes_back_from_the_bucket_and_from_a_dump() {
     // A directory that exists only because of an object below it.
     let bare = IngestAttrs {
         kind: ebb_metaplane_protocol::FileKind::Directory,
-        more: ebb_metaplane_protocol::flush::More::None,
-        complete: false,
+        more: ebb_metaplane_protocol::flush::RareAttrs::None,
+        is_from_head: false,
         ..plain
     };
-    let whole = IngestAttrs { complete: true, ..bare.clone() };
+    let whole = IngestAttrs { is_from_head: true, ..bare.clone() };
     let s = w.session();
     // One is found by a lookup, the other by a listing, after which its attributes are read.
     for (name, shown) in [("looked-up", &whole), ("listed", &bare)] {

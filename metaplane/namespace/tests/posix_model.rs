@@ -384,7 +384,9 @@ impl Run {
                 let got = self.op(s, Op::SetAttr { inode: InodeId(id), set });
                 if is_again(&got) {
                     // Eight truncates wait for acknowledgements, so the operation was refused.
-                    for (notice, _) in Reader(&self.kv).notices(0, 10_000).expect("readable") {
+                    for (notice, _) in
+                        Reader(&self.kv).queued_primary_notices(0, 10_000).expect("readable")
+                    {
                         self.apply(Command::NoticesDone(vec![notice]));
                     }
                     return;
@@ -457,7 +459,7 @@ fn the_tree_is_posix() {
             cluster: ClusterId(1),
             pg_count: 64,
             incarnation: Incarnation(0),
-            backed: false,
+            lists_root_from_s3: false,
             access: Default::default(),
         });
         let mut sessions = Vec::new();

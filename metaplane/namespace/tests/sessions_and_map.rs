@@ -1,10 +1,10 @@
 //! Remembered replies, session leases, and checks of changes to the cluster map.
 
 use crate::common::*;
-use ebb_dataplane_protocol::control::WindowEntry;
+use ebb_dataplane_protocol::control::DedupEntry;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::command::{Command, CommandReply};
-use ebb_metaplane_protocol::op::{Op, OpenMode, RELEASES_MAX};
+use ebb_metaplane_protocol::op::{HANDLES_PER_RELEASE_MAX, Op, OpenMode};
 use ebb_metaplane_protocol::{FsError, NodeCall};
 
 fn mkdir(name: &str) -> Op {
@@ -89,7 +89,7 @@ fn register(store: u128, ports: Vec<u16>) -> Command {
     Command::RegisterNode(NodeCall::Register {
         name: String::new(),
         store,
-        known_as: None,
+        stored_node_id: None,
         host: "h".into(),
         ports,
         capacity_bytes: 1 << 30,
@@ -151,8 +151,8 @@ fn grants_name_the_map_they_were_issued_under() {
 #[test]
 fn the_last_wanted_size_that_was_not_zero_is_kept() {
     let mut w = World::new();
-    w.done(Command::SetDesired(3));
-    w.done(Command::SetDesired(0));
+    w.done(Command::SetDesiredNodes(3));
+    w.done(Command::SetDesiredNodes(0));
     let c = w.read().counts().expect("readable");
     assert_eq!((c.desired_nodes, c.wake_nodes), (0, 3));
 }
@@ -200,7 +200,7 @@ fn many_handles_end_in_one_entry_and_only_the_sessions_own() {
     w.op(s, Op::Release { handles }).expect("released");
     assert!(w.read().attr(a.inode).is_err(), "its last handle ended");
     assert!(w.read().attr(b.inode).is_ok(), "another session's handle did not");
-    let too_many = vec![HandleId(1); RELEASES_MAX + 1];
+    let too_many = vec![HandleId(1); HANDLES_PER_RELEASE_MAX + 1];
     let refused = w.op(s, Op::Release { handles: too_many });
     assert!(matches!(refused, Err(FsError::Invalid(_))));
 }
@@ -214,17 +214,17 @@ fn windows_of_a_group_without_a_node_are_kept_until_it_has_one() {
     let set = |pg, from, members| Command::SetPg { pg, from: PgEpoch(from), members };
     let holder = vec![CoreRef { node, core: CoreId(0) }];
     w.done(set(pg, 0, holder.clone()));
-    let entry = |session, n| WindowEntry {
+    let entry = |session, n| DedupEntry {
         session,
-        below: Sequence(1),
+        answered_below_sequence: Sequence(1),
         sequence: Sequence(n),
         generation: Generation(n + 7),
         inode: InodeId(n + 9),
         chunk: ChunkIndex(n as u32),
     };
-    let keep = |pg, from, entries| Command::KeepWindows { pg, from: PgEpoch(from), entries };
-    let kept = |w: &World, pg, after| w.read().saved_windows(pg, after, 3).expect("readable");
-    let mine: Vec<WindowEntry> = (1..=5).map(|n| entry(live, n)).collect();
+    let keep = |pg, from, entries| Command::SaveDedupWindows { pg, from: PgEpoch(from), entries };
+    let kept = |w: &World, pg, after| w.read().saved_dedup_entries(pg, after, 3).expect("readable");
+    let mine: Vec<DedupEntry> = (1..=5).map(|n| entry(live, n)).collect();
     w.done(keep(pg, 1, mine.iter().copied().chain([entry(SessionId(999), 1)]).collect()));
     // Repeated, as after a leader's death, and in pages. Entries of an old epoch are refused.
     w.done(keep(pg, 1, mine[..2].to_vec()));
@@ -270,7 +270,7 @@ fn a_replacement_and_the_check_for_dirty_data_are_one_decision() {
         pg,
         from: PgEpoch(from),
         members: on(other),
-        cut_off,
+        applied_count_at_lease_end: cut_off,
     };
     let refused = |w: &mut World, c| assert!(matches!(w.apply(c), CommandReply::Refused(_)));
     let before = w.read().map().expect("readable");
@@ -303,7 +303,7 @@ fn a_file_counts_in_every_group_that_a_grant_reaches() {
     };
     let expect = |limit: u64| {
         let of = |stripe| PgId::of(h.inode, StripeIndex(stripe), 64);
-        let mut all: Vec<PgId> = (0..StripeIndex::count_for(limit)).map(of).collect();
+        let mut all: Vec<PgId> = (0..StripeIndex::count_for_bytes(limit)).map(of).collect();
         all.sort_unstable();
         all.dedup();
         all

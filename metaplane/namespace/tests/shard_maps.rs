@@ -4,7 +4,7 @@ use crate::shards::{SESSION, SHARDS, TOP, World};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::command::{Command, CommandReply, OpOutcome, Prepare, ShardCommand};
 use ebb_metaplane_protocol::op::Op;
-use ebb_metaplane_protocol::shards::of_name;
+use ebb_metaplane_protocol::shards::shard_of_root_name;
 
 /// R67: a shard needs the map under which the file's writers got their grants.
 #[test]
@@ -12,7 +12,8 @@ fn a_shard_with_an_older_map_takes_no_file_in() {
     let mut w = World::new(1);
     let (from, to) = (0, 1);
     let dir = |w: &mut World, own| {
-        let name = *TOP.iter().find(|n| of_name(n.as_bytes(), SHARDS) == own).expect("spread");
+        let name =
+            *TOP.iter().find(|n| shard_of_root_name(n.as_bytes(), SHARDS) == own).expect("spread");
         let name = name.as_bytes().to_vec();
         let made =
             w.op(own, Op::Mkdir { parent: InodeId::ROOT, name, mode: 0o755, uid: 1, gid: 1 });
@@ -24,7 +25,7 @@ fn a_shard_with_an_older_map_takes_no_file_in() {
     let made = w.op(from, Op::Mkdir { parent: a, name: name.clone(), mode: 0o755, uid: 1, gid: 1 });
     assert!(made.is_ok());
     w.done(from, Command::PgMoving(PgId(0)));
-    w.done(from, Command::Stay { pg: PgId(0), from: PgEpoch(0) });
+    w.done(from, Command::CancelPgMove { pg: PgId(0), from: PgEpoch(0) });
     for tx in [7, 8] {
         let prepare = Prepare { tx, to, parent: a, name: name.clone() };
         w.apply(from, Command::Shard(ShardCommand::Prepare(prepare)));
@@ -42,6 +43,9 @@ fn a_shard_with_an_older_map_takes_no_file_in() {
         assert_eq!(committed, tx == 8, "the shard has the map at the second attempt");
         w.done(from, Command::Shard(ShardCommand::Finish(tx, committed)));
         let map = w.reader(from).map().expect("there");
-        w.done(to, Command::Shard(ShardCommand::Follow { map: Some(map), nodes: (1, 1) }));
+        w.done(
+            to,
+            Command::Shard(ShardCommand::CopyClusterState { map: Some(map), nodes: (1, 1) }),
+        );
     }
 }

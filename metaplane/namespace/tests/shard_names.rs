@@ -7,14 +7,15 @@ use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::batch::{Batch, Change};
 use ebb_metaplane_protocol::command::{Command, CommandReply, OpOutcome, Prepare, ShardCommand};
 use ebb_metaplane_protocol::op::Op;
-use ebb_metaplane_protocol::shards::of_name;
+use ebb_metaplane_protocol::shards::shard_of_root_name;
 
 #[test]
 fn no_name_enters_or_leaves_a_delegated_directory() {
     let mut w = World::new(1);
     let (mode, uid, gid) = (0o755, 0, 0);
     let [(top, dir), (other, _)] = [1, 2].map(|shard| {
-        let name = TOP.into_iter().find(|name| of_name(name.as_bytes(), SHARDS) == shard);
+        let name =
+            TOP.into_iter().find(|name| shard_of_root_name(name.as_bytes(), SHARDS) == shard);
         let name = name.expect("the names are spread");
         match w.op(shard, Op::Mkdir { parent: InodeId::ROOT, name: name.into(), mode, uid, gid }) {
             Ok(OpOutcome::Attr(made)) => (name, made.inode),
@@ -35,7 +36,7 @@ fn no_name_enters_or_leaves_a_delegated_directory() {
     let session = SessionId(SESSION.0 + 1);
     w.done(
         1,
-        Command::Shard(ShardCommand::Admit {
+        Command::Shard(ShardCommand::AdmitSession {
             session,
             client: 1,
             label: "other".into(),
@@ -54,7 +55,7 @@ fn no_name_enters_or_leaves_a_delegated_directory() {
     });
     let early = w.apply(1, commit.clone());
     assert!(matches!(early, CommandReply::Committed(reply, false) if is_again(&reply)));
-    w.op(1, on_shard(batch(2, vec![Change::returns(dir)], &[]))).expect("returned");
+    w.op(1, on_shard(batch(2, vec![Change::delegation_return(dir)], &[]))).expect("returned");
     assert_eq!(w.apply(1, commit), CommandReply::Committed(Ok(OpOutcome::Done), true));
 }
 
@@ -64,7 +65,8 @@ fn no_name_enters_or_leaves_a_delegated_directory() {
 fn the_leader_gets_the_layout_of_a_moving_file_and_knows_when_a_moved_one_is_gone() {
     let mut w = World::new(1);
     let [from, to] = [1, 2].map(|shard| {
-        let name = TOP.into_iter().find(|name| of_name(name.as_bytes(), SHARDS) == shard);
+        let name =
+            TOP.into_iter().find(|name| shard_of_root_name(name.as_bytes(), SHARDS) == shard);
         name.expect("the names are spread").as_bytes().to_vec()
     });
     let (parent, mode, uid, gid) = (InodeId::ROOT, 0o644, 0, 0);
@@ -88,7 +90,7 @@ fn the_leader_gets_the_layout_of_a_moving_file_and_knows_when_a_moved_one_is_gon
     assert_eq!(w.apply(2, Command::Shard(commit)), done);
     w.done(1, Command::Shard(ShardCommand::Finish(7, true)));
     w.op(2, Op::Unlink { parent, name: to }).expect("removed");
-    w.done(2, Command::Reap(vec![attr.inode]));
+    w.done(2, Command::DeleteUnlinked(vec![attr.inode]));
     let gone = w.reader(2).control_grant(attr.inode).map(|grant| grant.inode);
     assert_eq!((moving, gone), (Ok(attr.inode), Err(FsError::Stale)));
 }

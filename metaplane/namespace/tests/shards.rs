@@ -9,7 +9,9 @@ use ebb_metaplane_protocol::command::{
 };
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::op::{CommitWrite, Op, RENAME_NOREPLACE};
-use ebb_metaplane_protocol::shards::{OutboxMessage, Shard, of_handle, of_inode, of_name};
+use ebb_metaplane_protocol::shards::{
+    OutboxMessage, Shard, shard_of_handle, shard_of_inode, shard_of_root_name,
+};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Query, QueryReply, Time};
 use ebb_namespace::{Kv, KvRead, Machine, MemKv, Reader};
 use rand::rngs::StdRng;
@@ -127,14 +129,17 @@ impl World {
                 cluster: ClusterId(7),
                 pg_count: 4,
                 incarnation: Incarnation(0),
-                backed: false,
+                lists_root_from_s3: false,
                 access: Default::default(),
             };
-            w.done(own, Command::Shard(ShardCommand::Be(Shard { own, count: SHARDS })));
+            w.done(
+                own,
+                Command::Shard(ShardCommand::SetShardIdentity(Shard { own, count: SHARDS })),
+            );
             w.done(own, format);
             let open = match own {
                 0 => Command::OpenSession { client: 9, label: "client".into(), holder: None },
-                _ => Command::Shard(ShardCommand::Admit {
+                _ => Command::Shard(ShardCommand::AdmitSession {
                     session: SESSION,
                     client: 9,
                     label: "client".into(),
@@ -253,9 +258,9 @@ impl World {
     /// Shard and inode of a path.
     fn find(&self, path: &Path) -> FsResult<(u8, InodeId)> {
         let Some(first) = path.first() else { return Ok((0, InodeId::ROOT)) };
-        let (shard, mut at) = (of_name(first.as_bytes(), SHARDS), InodeId::ROOT);
+        let (shard, mut at) = (shard_of_root_name(first.as_bytes(), SHARDS), InodeId::ROOT);
         for name in path {
-            let query = Query::Lookup { parent: at, name: name.clone().into_bytes(), ahead: 0 };
+            let query = Query::Lookup { parent: at, name: name.clone().into_bytes(), prefetch: 0 };
             match Machine::query(&self.shards[usize::from(shard)], &query)? {
                 QueryReply::Attr(attr) => at = attr.inode,
                 other => panic!("{other:?}"),
@@ -268,7 +273,7 @@ impl World {
     fn place(&self, path: &Path) -> FsResult<(u8, InodeId, Vec<u8>)> {
         let name = path.last().expect("not the root").clone().into_bytes();
         if path.len() == 1 {
-            return Ok((of_name(&name, SHARDS), InodeId::ROOT, name));
+            return Ok((shard_of_root_name(&name, SHARDS), InodeId::ROOT, name));
         }
         let (shard, dir) = self.find(&parent(path))?;
         Ok((shard, dir, name))
@@ -351,16 +356,16 @@ impl World {
             let set = Default::default();
             let c = CommitWrite {
                 inode,
-                ends: vec![(generation, 5)],
+                end_offsets: vec![(generation, 5)],
                 mtime: Some(Time(self.now)),
                 set,
             };
-            match self.op(of_inode(inode, SHARDS), Op::Commit(c)) {
+            match self.op(shard_of_inode(inode, SHARDS), Op::Commit(c)) {
                 Ok(_) | Err(FsError::Again { .. }) => {}
                 Err(e) => panic!("{inode}: {e}"),
             }
         } else {
-            let home = of_handle(handle, SHARDS);
+            let home = shard_of_handle(handle, SHARDS);
             match self.op(home, Op::Release { handles: vec![handle] }) {
                 Ok(_) => drop(self.open.remove(at)),
                 Err(FsError::Again { .. }) => {}
@@ -504,14 +509,16 @@ impl World {
     /// The work that a new leader finds.
     fn recover(&mut self) {
         for own in 0..SHARDS {
-            for (tx, p) in self.reader(own).undecided(Time(i64::MAX), 99).expect("readable") {
+            for (tx, p) in
+                self.reader(own).undecided_transactions(Time(i64::MAX), 99).expect("readable")
+            {
                 let decide = Command::Shard(ShardCommand::Decide(tx));
                 let CommandReply::Decided(committed) = self.apply(p.to, decide) else {
                     panic!("no decision")
                 };
                 self.done(own, Command::Shard(ShardCommand::Finish(tx, committed)));
             }
-            for (tx, source) in self.reader(own).committed(99).expect("readable") {
+            for (tx, source) in self.reader(own).committed_transactions(99).expect("readable") {
                 self.done(source, Command::Shard(ShardCommand::Finish(tx, true)));
                 self.done(own, Command::Shard(ShardCommand::Forget(vec![tx])));
             }
@@ -528,7 +535,12 @@ impl World {
 
     /// There are no open leases here, so unlinked files that came from another shard may go (R95).
     fn reap(&mut self, own: u8) {
-        self.done(own, Command::Reap(self.reader(own).lingering(None, 999).expect("readable")));
+        self.done(
+            own,
+            Command::DeleteUnlinked(
+                self.reader(own).unlinked_leased_files(None, 999).expect("readable"),
+            ),
+        );
     }
 
     fn send_messages(&mut self, own: u8) {
@@ -560,14 +572,18 @@ impl World {
     fn store(&mut self, own: u8) {
         self.now += 1_000_000_000;
         self.land();
-        while self.reader(own).pending_moves().expect("counted") > 0 {
-            self.done(own, Command::MoveStep(100));
+        while self.reader(own).pending_dir_renames().expect("counted") > 0 {
+            self.done(own, Command::ContinueDirRenames(100));
         }
         let (now, reader) = (Time(self.now), self.reader(own));
         let dirty: Vec<InodeId> =
             reader.dirty_batch(99, now, None).expect("readable").iter().map(|d| d.inode).collect();
-        let notices: Vec<u64> =
-            reader.notices(0, 999).expect("readable").into_iter().map(|n| n.0).collect();
+        let notices: Vec<u64> = reader
+            .queued_primary_notices(0, 999)
+            .expect("readable")
+            .into_iter()
+            .map(|n| n.0)
+            .collect();
         self.done(own, Command::NoticesDone(notices));
         for blocker in self.flush(own, dirty, false) {
             if self.rng.random_bool(0.3) {
@@ -592,7 +608,7 @@ impl World {
     /// Stores inodes. Returns the inodes that block others.
     fn flush(&mut self, own: u8, inodes: Vec<InodeId>, via_temporary: bool) -> Vec<InodeId> {
         let mut blockers = Vec::new();
-        let begin = Command::FlushBegin { inodes, via_temporary };
+        let begin = Command::FlushBegin { inodes, via_temporary_key: via_temporary };
         let CommandReply::Tickets(tickets) = self.apply(own, begin) else { panic!("no tickets") };
         for t in tickets {
             let nonce = u128::from(self.number());
@@ -734,7 +750,7 @@ fn shards_are_one_tree_if_any_leader_dies_at_any_step_of_a_rename() {
 fn a_shard_is_founded_once() {
     let mut w = World::new(1);
     let mut found = |at: u8, shard: u8, group: &str| {
-        let reply = w.apply(at, Command::Shard(ShardCommand::Found(shard, group.into())));
+        let reply = w.apply(at, Command::Shard(ShardCommand::RegisterShard(shard, group.into())));
         !matches!(reply, CommandReply::Refused(_))
     };
     assert!(found(0, 1, "one") && found(0, 1, "one") && found(0, 2, "two"));
@@ -771,7 +787,7 @@ impl Kv for Recalls {
 #[test]
 fn leases_are_recalled_before_a_tree_goes_to_another_shard() {
     let mut w = World::new(1);
-    let own = of_name(b"a", SHARDS);
+    let own = shard_of_root_name(b"a", SHARDS);
     let mut at = InodeId::ROOT;
     let mut all = Vec::new();
     for name in ["a", "x", "y", "z"] {

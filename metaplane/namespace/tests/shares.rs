@@ -3,9 +3,9 @@
 
 use crate::common::{READ, World, batch, is_again, making};
 use ebb_dataplane_protocol::*;
-use ebb_metaplane_protocol::batch::{ALL, Batch, CHANGES_MAX};
+use ebb_metaplane_protocol::batch::{ALL_DELEGATIONS, Batch, CHANGES_PER_BATCH_MAX};
 use ebb_metaplane_protocol::command::{Command, CommandReply, OpOutcome};
-use ebb_metaplane_protocol::job::Purpose;
+use ebb_metaplane_protocol::job::TmpfilePurpose;
 use ebb_metaplane_protocol::op::{Op, Replace};
 use ebb_metaplane_protocol::rights::Holder;
 use ebb_metaplane_protocol::user_table::{Change, Limits};
@@ -79,9 +79,9 @@ impl World {
     fn use_numbers(&mut self, s: SessionId, dir: InodeId) -> u64 {
         let numbers = self.batch(s, Vec::new(), &[]).numbers.0.into_iter().flat_map(|(a, b)| a..b);
         let file = |number: u64| making(number, dir, &number.to_string(), Some(b""));
-        let changes = Vec::from_iter(numbers.take(CHANGES_MAX).map(file));
+        let changes = Vec::from_iter(numbers.take(CHANGES_PER_BATCH_MAX).map(file));
         let made = changes.len() as u64;
-        assert_eq!(self.batch(s, changes, &[]).dropped_in, []);
+        assert_eq!(self.batch(s, changes, &[]).dirs_with_dropped_changes, []);
         made
     }
 }
@@ -136,7 +136,7 @@ fn a_late_batch_needs_no_space_in_a_full_table_of_inline_data() {
         let late = Batch { session: old, ..batch(1 << 40 | n, changes, &[]) };
         let reply = w.op(new, Op::Batch(late));
         assert!(
-            matches!(&reply, Ok(OpOutcome::Applied(a)) if a.dropped_in.is_empty()),
+            matches!(&reply, Ok(OpOutcome::Applied(a)) if a.dirs_with_dropped_changes.is_empty()),
             "{reply:?}"
         );
     }
@@ -167,12 +167,12 @@ fn the_queues_of_many_sessions_make_no_name_beyond_a_quota() {
         // Half of them use their last numbers. The others return theirs, or end.
         for (n, (s, dir)) in holders.iter().copied().enumerate().skip(1) {
             match n % 4 {
-                0 => w.give_back(s, ALL),
+                0 => w.give_back(s, ALL_DELEGATIONS),
                 1 => w.done(Command::EndSessions(vec![s])),
                 _ => names += w.use_numbers(s, dir),
             }
         }
-        holders.iter().step_by(4).for_each(|(s, _)| w.give_back(*s, ALL));
+        holders.iter().step_by(4).for_each(|(s, _)| w.give_back(*s, ALL_DELEGATIONS));
         while w.new_dir(s, dir).is_ok() {
             names += 1;
         }
@@ -198,7 +198,7 @@ fn requests_and_late_batches_wait_for_names_that_are_reserved() {
     let changes = vec![making(number, late_dir, "late", None)];
     let late = Op::Batch(Batch { session: old, ..batch(1 << 40, changes, &[]) });
     assert!(is_again(&w.new_dir(s, top)) && is_again(&w.op(s, late.clone())));
-    w.give_back(holder, ALL);
+    w.give_back(holder, ALL_DELEGATIONS);
     w.op(s, late).expect("applied");
     w.new_dir(s, top).expect("the last name");
     assert_eq!(w.new_dir(s, top), Err(FsError::QuotaExceeded));
@@ -210,7 +210,7 @@ fn a_quota_of_names_limits_the_files_without_a_name() {
     let (ada, bob, dir) = (w.session_of(ADA), w.session_of(BOB), w.top("ada"));
     let inode = w.put(ada, dir, "f", b"", Replace::Nothing).expect("made").inode;
     w.open(ada, inode, READ).expect("opened");
-    let reserve = |dir| Op::Reserve { purpose: Purpose::Bucket, shard: 0, dir };
+    let reserve = |dir| Op::CreateTmpfile { purpose: TmpfilePurpose::Bucket, shard: 0, dir };
     assert_eq!((0..20_000).take_while(|_| w.op(ada, reserve(dir)).is_ok()).count(), 16_384);
     assert!(is_again(&w.put(ada, dir, "f", b"", Replace::Any)), "the old file would stay");
     w.op(bob, reserve(w.top("bob"))).expect("another volume has room");

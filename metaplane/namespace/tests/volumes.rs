@@ -4,9 +4,9 @@
 use crate::common::{World, seeds};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::bill::{Cached, Line, Used};
+use ebb_metaplane_protocol::bill::{BillLine, CachedBytes, UsageByteMs};
 use ebb_metaplane_protocol::command::{Command, OpOutcome};
-use ebb_metaplane_protocol::job::Purpose;
+use ebb_metaplane_protocol::job::TmpfilePurpose;
 use ebb_metaplane_protocol::op::{Op, OpenMode, Replace};
 use ebb_metaplane_protocol::user_table::{Change, Limits};
 use ebb_metaplane_protocol::{FsError, FsResult};
@@ -21,7 +21,7 @@ const ANY: u64 = u64::MAX;
 impl World {
     pub(crate) fn change(&mut self, change: &Change) -> FsResult<()> {
         let before = self.read().user_table()?;
-        let user_table = Box::new(before.changed(change, 0)?);
+        let user_table = Box::new(before.with_change(change, 0)?);
         self.done(Command::SetUserTable { user_table, after: Some(before.version) });
         Ok(())
     }
@@ -32,8 +32,8 @@ impl World {
     }
 
     pub(crate) fn stamp_all(&mut self) {
-        while self.read().is_stamping().expect("readable") {
-            self.done(Command::Stamp(7));
+        while self.read().is_volume_pass_running().expect("readable") {
+            self.done(Command::UpdateVolumeIds(7));
         }
     }
 }
@@ -77,7 +77,9 @@ fn a_call_beyond_a_quota_is_refused_and_changes_nothing() {
     w.close(f).expect("closed");
     assert_eq!(used(&w), [(4, MIB + 21 + 1000)]);
     full(w.create(s, d, "new").map(drop));
-    full(w.op(s, Op::Reserve { purpose: Purpose::Bucket, shard: 0, dir: d }).map(drop));
+    full(
+        w.op(s, Op::CreateTmpfile { purpose: TmpfilePurpose::Bucket, shard: 0, dir: d }).map(drop),
+    );
     w.mkdir(s, d, "a directory has no bytes").expect("made");
     let raise = Change::Limit { path: "d".into(), bytes: Some(2 * MIB), names: Some(ANY) };
     w.change(&raise).expect("raised");
@@ -145,7 +147,7 @@ fn nothing_crosses_a_border_not_even_before_the_pass_has_ended() {
         for (file, to) in [(in_a, b), (in_a, ROOT), (outside, a)] {
             crosses(w.link(s, file, to, "g").map(drop));
         }
-        let reserve = Op::Reserve { purpose: Purpose::Bucket, shard: 0, dir: a };
+        let reserve = Op::CreateTmpfile { purpose: TmpfilePurpose::Bucket, shard: 0, dir: a };
         let Ok(OpOutcome::Opened { attr, handle, grant, .. }) = w.op(s, reserve) else {
             panic!("not reserved")
         };
@@ -174,8 +176,8 @@ fn a_mark_in_the_bucket_joins_no_names_of_two_volumes() {
     let file = w.put_file(s, a, "f", b"secret");
     w.link(s, file, a, "g").expect("linked");
     w.link(s, file, b, "h").expect("linked");
-    assert_eq!(w.read().link_across("b", &mut None, 9), Ok(Some("b/h".into())));
-    assert_eq!(w.read().link_across("c", &mut None, 9), Ok(None));
+    assert_eq!(w.read().find_link_across_path("b", &mut None, 9), Ok(Some("b/h".into())));
+    assert_eq!(w.read().find_link_across_path("c", &mut None, 9), Ok(None));
     w.settle_all();
     let mut next = World::format(true);
     next.volume("b", ANY, ANY).expect("made");
@@ -192,7 +194,10 @@ fn names_are_delegated_until_a_volume_is_nearly_full() {
     let [roomy, tight] = ["roomy", "tight"].map(|name| w.mkdir(s, ROOT, name).expect("made"));
     w.volume("roomy", 1 << 40, 1 << 20).expect("made");
     w.volume("tight", 1 << 40, 1_000).expect("made");
-    assert!(!w.read().is_stamping().expect("readable"), "empty directories need no pass");
+    assert!(
+        !w.read().is_volume_pass_running().expect("readable"),
+        "empty directories need no pass"
+    );
     assert!(w.delegate(s, roomy) && !w.delegate(s, tight));
 }
 
@@ -238,12 +243,12 @@ fn sums_stay_right_while_volumes_and_files_change() {
                     let limits = [(ANY, 9), (MIB, 20), (4096, ANY), (ANY, ANY)];
                     let (bytes, names) = *limits.choose(&mut random).expect("some");
                     if w.change(&Change::RemoveVolume(path.into())).is_err()
-                        && w.read().link_across(path, &mut None, 1_000) == Ok(None)
+                        && w.read().find_link_across_path(path, &mut None, 1_000) == Ok(None)
                     {
                         drop(w.volume(path, bytes, names));
                     }
                 }
-                1 | 2 => w.done(Command::Stamp(random.random_range(1..6))),
+                1 | 2 => w.done(Command::UpdateVolumeIds(random.random_range(1..6))),
                 3 => drop(w.unlink(s, dir, &name)),
                 4 | 5 => drop(w.rename(s, (dir, &name), (other, &to))),
                 6 => {
@@ -296,8 +301,11 @@ fn the_bill_is_the_sum_of_bytes_times_time() {
         w.volume("d", ANY, ANY).expect("made");
         let file = w.put_file(s, d, "f", &[]);
         let ms = |w: &World| (w.read().clock().expect("readable").0 / 1_000_000) as u128;
-        let (mut right, mut in_bucket, mut held) = (Used::default(), Used::default(), [0, 0]);
-        let sum = |lines: &[Line]| lines.iter().fold(Used::default(), |sum, l| sum.plus(l.used));
+        let (mut right, mut in_bucket, mut held) =
+            (UsageByteMs::default(), UsageByteMs::default(), [0, 0]);
+        let sum = |lines: &[BillLine]| {
+            lines.iter().fold(UsageByteMs::default(), |sum, l| sum.plus(l.used))
+        };
         let mut before = ms(&w);
         for step in 0..=100 {
             let [stored, device] = held.map(u128::from);
@@ -313,19 +321,21 @@ fn the_bill_is_the_sum_of_bytes_times_time() {
             } else {
                 w.done(Command::UsageScan(vec![(
                     VolumeId(1),
-                    Cached { device: bytes, memory: 0 },
+                    CachedBytes { device: bytes, memory: 0 },
                 )]));
                 held[1] = bytes;
             }
             let time = ms(&w) - before;
             before += time;
-            right = right.plus(Used { stored: stored * time, device: device * time, memory: 0 });
-            let hours = w.read().hours(w.read().clock().expect("readable")).expect("readable");
+            right =
+                right.plus(UsageByteMs { stored: stored * time, device: device * time, memory: 0 });
+            let hours =
+                w.read().bill_lines_by_hour(w.read().clock().expect("readable")).expect("readable");
             let shown = hours.iter().fold(in_bucket, |all, (_, lines)| all.plus(sum(lines)));
             assert_eq!(shown, right, "seed {seed}, step {step}");
-            if let Some(hour) = w.read().past_hour().expect("readable") {
+            if let Some(hour) = w.read().oldest_finished_bill_hour().expect("readable") {
                 in_bucket = in_bucket.plus(sum(&hours[0].1));
-                w.done(Command::ForgetHour(hour));
+                w.done(Command::ForgetBillHour(hour));
             }
         }
     }

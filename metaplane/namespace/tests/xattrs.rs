@@ -3,10 +3,10 @@
 use crate::common::{World, attrs_of, check, dump, load};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::check::{Repair, Rule};
+use ebb_metaplane_protocol::check::{Invariant, Repair};
 use ebb_metaplane_protocol::command::{Command, CommandReply};
 use ebb_metaplane_protocol::dump::Record;
-use ebb_metaplane_protocol::flush::{Adopt, ForeignObject};
+use ebb_metaplane_protocol::flush::{ForeignObject, OutsideChange};
 use ebb_metaplane_protocol::op::Op;
 use ebb_metaplane_protocol::xattr::{XATTRS_TEXT_BYTES_MAX, XattrMode, Xattrs};
 use ebb_metaplane_protocol::{FsError, FsResult};
@@ -165,7 +165,7 @@ fn an_outside_change_brings_its_own() {
         let attrs = attrs_of(&w.bucket.objects["f"]);
         let object = Some(ForeignObject { etag, size: body.len() as u64, attrs });
         let (lineage, old_etag) = (r.lineage, Some(r.etag));
-        w.done(Command::Adopt(vec![Adopt { inode: f, lineage, old_etag, object }]));
+        w.done(Command::Adopt(vec![OutsideChange { inode: f, lineage, old_etag, object }]));
         assert_eq!(w.xattrs(f), xattrs);
     }
     assert_eq!(records(&w), 0);
@@ -213,13 +213,13 @@ fn an_inodes_flag_and_its_record_are_repaired_both_ways() {
     w.kv.0.insert(place(InodeId(777)), record.clone());
     w.kv.0.remove(&place(f));
     let findings = check(&w.kv);
-    assert_eq!(findings.iter().map(|f| f.rule).collect::<Vec<_>>(), [Rule::Xattrs; 3]);
+    assert_eq!(findings.iter().map(|f| f.rule).collect::<Vec<_>>(), [Invariant::Xattrs; 3]);
     let repairs: Vec<Repair> = findings.into_iter().filter_map(|f| f.repair).collect();
     w.done(Command::Repair(repairs));
     assert_eq!(check(&w.kv), []);
     assert_eq!((records(&w), w.xattrs(g)), (1, pairs(&[("user.a", b"kept")])));
     assert!(w.attr(g).dirty, "its object lacks them");
-    let source = w.read().attrs_source(f).expect("readable").expect("a HEAD is due");
+    let source = w.read().key_and_etag_for_head(f).expect("readable").expect("a HEAD is due");
     let found = attrs_of(&w.bucket.objects["f"]);
     w.done(Command::SetIngestAttrs(vec![(f, source.1, found)]));
     assert_eq!(w.xattrs(f), pairs(&[("user.a", b"kept")]));

@@ -1,15 +1,15 @@
 //! Converts between object metadata and the state machine's attributes.
 
 use super::{headers, link_mark};
-use ebb_bucket::attributes::{AGENT, EBB_LINK, OURS, XATTRS};
+use ebb_bucket::attributes::{AGENT_ENTRY, EBB_LINK, OWN_METADATA_ENTRIES, XATTRS_ENTRY};
 use ebb_bucket::{
     Attributes, Bucket, BucketConfig, EbbTag, ListedObject, METADATA_BYTES_MAX, Metadata,
     ObjectInfo, Timestamp, content_type, metadata_bytes,
 };
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, InodeId};
-use ebb_metaplane_protocol::flush::{ForeignObject, IngestAttrs, More, StorePlan};
-use ebb_metaplane_protocol::object::OF_BYTES;
+use ebb_metaplane_protocol::flush::{ForeignObject, IngestAttrs, RareAttrs, StorePlan};
+use ebb_metaplane_protocol::object::CONTENT_BOUND_HEADERS;
 use ebb_metaplane_protocol::xattr::{self, Xattrs};
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult, Time};
 
@@ -46,16 +46,16 @@ pub(crate) fn for_prefix_directory(config: &BucketConfig, complete: bool) -> Ing
     )
 }
 
-fn to_ingest_attrs(a: &Attributes, complete: bool) -> IngestAttrs {
+fn to_ingest_attrs(a: &Attributes, is_from_head: bool) -> IngestAttrs {
     IngestAttrs {
         kind: convert_file_kind(a.kind),
         mode: a.permissions,
         uid: a.uid,
         gid: a.gid,
         mtime: Time(a.mtime.0),
-        more: More::None,
-        complete,
-        foreign: false,
+        more: RareAttrs::None,
+        is_from_head,
+        has_foreign_metadata: false,
     }
 }
 
@@ -69,7 +69,7 @@ pub(crate) async fn from_object(
     let fallback = bucket.config().attributes_for(key, Timestamp::from(info.last_modified));
     let found = Attributes::from_metadata(key, &info.metadata, &fallback);
     let mut attrs = to_ingest_attrs(&found, true);
-    attrs.foreign = has_foreign_metadata(key, &info.metadata);
+    attrs.has_foreign_metadata = has_foreign_metadata(key, &info.metadata);
     let mut xattrs = xattrs_of(&info.metadata);
     if attrs.kind == FileKind::File {
         let unusual = foreign_metadata_entries(&info.metadata)
@@ -87,20 +87,20 @@ pub(crate) async fn from_object(
         }
         _ => None,
     };
-    let text = text.filter(|text| attrs.kind.may_hold(text));
+    let text = text.filter(|text| attrs.kind.is_valid_inline_content(text));
     if attrs.kind.is_inline() && text.is_none() {
         // The object's content is invalid for a symbolic link or a special file, so Ebbtide didn't
         // write the object. Clients see it as a regular file.
         attrs.kind = FileKind::File;
     }
-    attrs.more = More::of(text, xattrs, link);
+    attrs.more = RareAttrs::of(text, xattrs, link);
     Ok(attrs)
 }
 
 /// Parses the extended attributes in an object's metadata. The result is empty if another program
 /// wrote invalid text into that metadata entry.
 fn xattrs_of(metadata: &Metadata) -> Xattrs {
-    metadata.get(XATTRS).and_then(|text| xattr::of_text(text)).unwrap_or_default()
+    metadata.get(XATTRS_ENTRY).and_then(|text| xattr::of_text(text)).unwrap_or_default()
 }
 
 /// Returns the etag, size and file attributes of an S3 object that another program wrote.
@@ -137,7 +137,7 @@ fn to_bucket_attributes(attr: &Attr) -> Attributes {
 
 /// Returns the entries of an object's metadata that other programs wrote: all except Ebbtide's own.
 fn foreign_metadata_entries(metadata: &Metadata) -> impl Iterator<Item = (&String, &String)> {
-    let is_ours = |name: &str| OURS.contains(&name) || name.starts_with("ebb-");
+    let is_ours = |name: &str| OWN_METADATA_ENTRIES.contains(&name) || name.starts_with("ebb-");
     metadata.iter().filter(move |(name, _)| !is_ours(name))
 }
 
@@ -165,14 +165,14 @@ fn has_foreign_metadata(key: &str, metadata: &Metadata) -> bool {
 /// miss them.
 pub(crate) fn merge_metadata(before: &Metadata, ours: Metadata, plan: &StorePlan) -> Metadata {
     let kept = foreign_metadata_entries(before)
-        .filter(|(name, _)| !plan.has_data || !OF_BYTES.contains(&name.as_str()));
+        .filter(|(name, _)| !plan.has_data || !CONTENT_BOUND_HEADERS.contains(&name.as_str()));
     let mut merge_metadata: Metadata =
         kept.map(|(name, value)| (name.clone(), value.clone())).collect();
     for (name, value) in ours {
         merge_metadata.entry(name).or_insert(value);
     }
     let mut dropped = Vec::new();
-    for name in OURS {
+    for name in OWN_METADATA_ENTRIES {
         if metadata_bytes(&merge_metadata) <= METADATA_BYTES_MAX {
             break;
         }
@@ -201,7 +201,7 @@ pub(crate) fn metadata_of(cluster: ClusterId, secret: &ClusterKey, plan: &StoreP
     if let Some(version) = plan.link {
         // S3 limits the size of metadata. So the mark of a hard-linked file replaces the entry with
         // the writing program's name, which nothing reads.
-        metadata.remove(AGENT);
+        metadata.remove(AGENT_ENTRY);
         metadata.insert(EBB_LINK.to_owned(), link_mark::sign(secret, version, &plan.key));
     }
     headers::with_xattrs(metadata, plan)
@@ -253,7 +253,7 @@ mod tests {
             mtime: Time(i64::MIN),
             ctime: Time(i64::MIN),
             etag: Default::default(),
-            is_implied: false,
+            is_implied_dir: false,
             generation: Generation(u64::MAX),
             content: ContentId(u64::MAX),
             lineage: Lineage(u64::MAX),
@@ -275,8 +275,8 @@ mod tests {
             target: None,
             xattrs: xattrs.clone(),
             link: Some(LinkVersion { file: u64::MAX, content: u64::MAX, meta_version: u64::MAX }),
-            foreign: false,
-            in_parts: false,
+            has_foreign_metadata: false,
+            forces_multipart: false,
         };
         let metadata = metadata_of(ClusterId(u128::MAX), &ClusterKey::new([1; 32]), &plan);
         let bytes = metadata_bytes(&metadata);
@@ -288,7 +288,7 @@ mod tests {
     #[test]
     fn malformed_metadata_of_other_tools_gives_no_attribute() {
         for bad in ["nonsense", "user.a=1,user.a=2", "user.a=\u{1F600}", &"x".repeat(100_000)] {
-            let metadata = [(XATTRS.to_owned(), bad.to_owned())].into();
+            let metadata = [(XATTRS_ENTRY.to_owned(), bad.to_owned())].into();
             assert_eq!(xattrs_of(&metadata), Xattrs::new());
         }
     }

@@ -1,9 +1,9 @@
 //! Converts between a file's [`Headers`] and those of its object (R128).
 
-use ebb_bucket::attributes::{OURS, XATTRS};
+use ebb_bucket::attributes::{OWN_METADATA_ENTRIES, XATTRS_ENTRY};
 use ebb_bucket::{METADATA_BYTES_MAX, Metadata, metadata_bytes};
 use ebb_metaplane_protocol::flush::StorePlan;
-use ebb_metaplane_protocol::object::{Etag, HEADERS, Headers, STORED_HTTP_HEADERS};
+use ebb_metaplane_protocol::object::{Etag, HEADERS_XATTR, Headers, STORED_HTTP_HEADERS};
 use ebb_metaplane_protocol::xattr::{self, XattrMode, Xattrs};
 
 /// Whether this header may be sent to S3. The client that writes a file chooses its headers, and
@@ -12,7 +12,11 @@ fn is_allowed_header(name: &str, value: &str) -> bool {
     let is_plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_.".contains(&b);
     let is_allowed = match name.strip_prefix(':') {
         Some(header) => STORED_HTTP_HEADERS.contains(&header),
-        None => name.bytes().all(is_plain) && !OURS.contains(&name) && !name.starts_with("ebb-"),
+        None => {
+            name.bytes().all(is_plain)
+                && !OWN_METADATA_ENTRIES.contains(&name)
+                && !name.starts_with("ebb-")
+        }
     };
     let is_text = value.bytes().all(|b| b == b' ' || b.is_ascii_graphic()) && value == value.trim();
     is_allowed && is_text && !name.is_empty() && !value.is_empty()
@@ -20,7 +24,7 @@ fn is_allowed_header(name: &str, value: &str) -> bool {
 
 fn store_in_xattrs(xattrs: &mut Xattrs, headers: &Headers, etag: Etag) -> bool {
     let record = headers.record(etag);
-    xattr::change(xattrs, HEADERS, record.as_deref(), XattrMode::Any).is_ok()
+    xattr::change(xattrs, HEADERS_XATTR, record.as_deref(), XattrMode::Any).is_ok()
 }
 
 /// Records an object's headers in the file's extended attributes. Headers that don't fit are
@@ -47,7 +51,7 @@ pub(super) fn record_in_xattrs<'a>(
 pub(super) fn with_xattrs(ours: Metadata, plan: &StorePlan) -> Metadata {
     let with = |mut metadata: Metadata, xattrs: &Xattrs| {
         if !xattrs.is_empty() {
-            metadata.insert(XATTRS.to_owned(), xattr::text(xattrs));
+            metadata.insert(XATTRS_ENTRY.to_owned(), xattr::text(xattrs));
         }
         metadata
     };
@@ -70,7 +74,12 @@ mod tests {
 
     #[test]
     fn no_writer_of_a_file_sets_rights_or_entries_of_ebbtide() {
-        for name in OURS.into_iter().chain([":x-amz-acl", ":x-amz-storage-class", ":host", "A"]) {
+        for name in OWN_METADATA_ENTRIES.into_iter().chain([
+            ":x-amz-acl",
+            ":x-amz-storage-class",
+            ":host",
+            "A",
+        ]) {
             assert!(!is_allowed_header(name, "x"), "{name}");
         }
         assert!(!is_allowed_header("a", "x\r\nx-amz-acl: public-read"));

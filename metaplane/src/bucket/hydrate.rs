@@ -7,7 +7,7 @@ use super::attributes;
 use crate::base::fs_error;
 use ebb_bucket::Operation;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::flush::{Adopt, IngestAttrs};
+use ebb_metaplane_protocol::flush::{IngestAttrs, OutsideChange};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::Reader;
 use futures::{StreamExt, TryStreamExt};
@@ -20,7 +20,7 @@ const PREFETCH_INODES_MAX: usize = 127;
 
 enum HeadOutcome {
     Attrs(InodeId, String, IngestAttrs),
-    Gone(Adopt),
+    Gone(OutsideChange),
     Known,
     /// S3 refused the HEAD, and would refuse it again.
     Refused(InodeId, FsError),
@@ -43,8 +43,10 @@ impl Objects {
         &self,
         inode: InodeId,
     ) -> FsResult<Option<FsError>> {
-        let ahead =
-            self.voter.peek(|_, r| r.due_after(inode, PREFETCH_INODES_MAX)).map_err(fs_error)?;
+        let ahead = self
+            .voter
+            .peek(|_, r| r.entries_to_prefetch_after(inode, PREFETCH_INODES_MAX))
+            .map_err(fs_error)?;
         let inodes = [inode].into_iter().chain(ahead.unwrap_or_default()).collect();
         let refused = self.fetch_readable_attrs(inodes).await?;
         Ok(refused.into_iter().find(|(id, _)| *id == inode).map(|(_, why)| why))
@@ -103,7 +105,7 @@ impl Objects {
     async fn head_attrs(&self, inode: InodeId) -> FsResult<HeadOutcome> {
         let file = self.voter.peek(|_, r| r.file_of(inode)).map_err(fs_error)?;
         let Ok(inode) = file else { return Ok(HeadOutcome::Known) };
-        let source = || self.voter.peek(|_, r| r.attrs_source(inode)).map_err(fs_error);
+        let source = || self.voter.peek(|_, r| r.key_and_etag_for_head(inode)).map_err(fs_error);
         // The inode was removed meanwhile, which the caller will notice.
         let Ok(Some((key, _))) = source()? else { return Ok(HeadOutcome::Known) };
         let permit = self
@@ -139,7 +141,12 @@ impl Objects {
                     None => None,
                 };
                 let old_etag = Some(etag);
-                Ok(HeadOutcome::Gone(Adopt { inode, lineage: attr.lineage, old_etag, object }))
+                Ok(HeadOutcome::Gone(OutsideChange {
+                    inode,
+                    lineage: attr.lineage,
+                    old_etag,
+                    object,
+                }))
             }
         }
     }

@@ -125,7 +125,8 @@ impl Objects {
             }
         }
         let page = IngestPage { from: continuation, next };
-        let command = Command::Ingest { dir, listed_at, entries, page: Some(page) };
+        let command =
+            Command::Ingest { dir, applied_count_at_listing: listed_at, entries, page: Some(page) };
         match self.submit_internal(command).await {
             // The directory changed during the listing. A caller that needs the names lists again.
             Err(FsError::Invalid(_)) => Ok(false),
@@ -168,7 +169,7 @@ impl Objects {
     /// present sequence number.
     fn listing_progress(&self, dir: InodeId) -> FsResult<(String, Origin, u64)> {
         let read = self.voter.peek(|_, r| {
-            let (prefix, origin) = r.directory_origin(dir)?;
+            let (prefix, origin) = r.prefix_and_listing_state(dir)?;
             Ok((prefix, origin, r.sequence()?))
         });
         read.map_err(crate::base::fs_error)?
@@ -191,7 +192,7 @@ impl Objects {
         loop {
             let dirs = self
                 .voter
-                .peek(|_, r| r.incomplete_under(root, 32))
+                .peek(|_, r| r.unlisted_dirs_under(root, 32))
                 .map_err(crate::base::fs_error)??;
             if dirs.is_empty() {
                 return Ok(());
@@ -266,7 +267,7 @@ pub(super) fn file_entry(config: &BucketConfig, name: &str, object: &ListedObjec
 pub(super) fn directory_entry(config: &BucketConfig, name: &str, prefix: String) -> IngestEntry {
     IngestEntry {
         name: name.as_bytes().to_vec(),
-        object: Some(IngestObject::none_at(prefix)),
+        object: Some(IngestObject::without_marker(prefix)),
         attrs: attributes::for_prefix_directory(config, false),
     }
 }

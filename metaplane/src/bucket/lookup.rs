@@ -206,7 +206,15 @@ impl Objects {
 
     async fn commit_entry(&self, dir: InodeId, listed_at: u64, entry: IngestEntry) -> FsResult<()> {
         let entries = vec![entry];
-        match self.submit_internal(Command::Ingest { dir, listed_at, entries, page: None }).await {
+        match self
+            .submit_internal(Command::Ingest {
+                dir,
+                applied_count_at_listing: listed_at,
+                entries,
+                page: None,
+            })
+            .await
+        {
             // `Invalid` means that a delete was committed meanwhile, so the entry may be stale.
             // That is no error: the caller reads the state again.
             Ok(_) | Err(FsError::Invalid(_)) => Ok(()),
@@ -256,7 +264,7 @@ impl Objects {
             },
             None => IngestEntry {
                 name: name.to_vec(),
-                object: Some(IngestObject::none_at(dir_key.to_owned())),
+                object: Some(IngestObject::without_marker(dir_key.to_owned())),
                 attrs: attributes::for_prefix_directory(&self.config.bucket, true),
             },
         })

@@ -32,7 +32,7 @@ use crate::base::Base;
 use crate::s3_health::S3Health;
 use ebb_bucket::{Bucket, Conditions, ErrorKind, EtagForm, S3Error};
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::command::Access;
+use ebb_metaplane_protocol::command::AccessSettings;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -116,9 +116,12 @@ impl Objects {
 
     /// Returns the settings with which a new state machine is formatted: the read-only flag, and
     /// the root directory's mode and owner.
-    pub(crate) fn root_access_settings(&self) -> Access {
+    pub(crate) fn root_access_settings(&self) -> AccessSettings {
         let bucket = &self.config.bucket;
-        Access { read_only: bucket.read_only, root: (bucket.dir_mode, bucket.uid, bucket.gid) }
+        AccessSettings {
+            read_only: bucket.read_only,
+            root: (bucket.dir_mode, bucket.uid, bucket.gid),
+        }
     }
 
     /// Warnings about the features and rights that the S3 server or the credentials lack.
@@ -148,7 +151,7 @@ pub(crate) fn fs_error(e: &S3Error) -> FsError {
     match e.kind {
         ErrorKind::NotFound => FsError::NotFound,
         ErrorKind::Integrity | ErrorKind::Corrupt => FsError::Io(e.to_string()),
-        _ if e.is_lasting() => FsError::S3Refused(e.to_string()),
+        _ if e.is_permanent() => FsError::S3Refused(e.to_string()),
         _ => FsError::S3Unavailable(e.to_string()),
     }
 }

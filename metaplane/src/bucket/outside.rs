@@ -199,7 +199,7 @@ impl Objects {
             policy => self.comparison_age_max(policy),
         };
         let seen = self.comparisons.oldest_comparison_in(&known.key, Some(&key_after(&known.key)));
-        let at = seen.max(instant_of(known.validated));
+        let at = seen.max(instant_of(known.validated_at));
         if let Some(at) = at.filter(|at| at.elapsed() < age_max) {
             if policy.is_none() {
                 self.comparisons.record_inode_compared(inode, at);
@@ -281,7 +281,7 @@ impl Objects {
             if ends.is_some_and(|(first, last)| !is_seen(&first.key, &last.key) && !is_never())
                 && let Some(new) =
                     files.iter().filter_map(object).find(|o| !is_seen(&o.key, &o.key))
-                && let Some(at) = instant_of(new.validated)
+                && let Some(at) = instant_of(new.validated_at)
             {
                 self.comparisons.record_key_compared(&new.key, at);
                 is_seen(&new.key, &new.key);
@@ -297,7 +297,7 @@ impl Objects {
             return Ok(None);
         }
         let known = self.voter.peek(|_, r| -> FsResult<_> {
-            Ok((r.listed(dir)?, r.directory_origin(dir)?.0, r.outside_ms(dir)?))
+            Ok((r.listed_at(dir)?, r.prefix_and_listing_state(dir)?.0, r.outside_ms(dir)?))
         });
         let Ok((Some(listed), prefix, policy)) = known.map_err(fs_error)? else {
             return Ok(None);
@@ -564,7 +564,7 @@ impl Objects {
             let (last, found) = self
                 .voter
                 .step(|_, r| -> FsResult<_> {
-                    let page = r.stored_at(&at, end.as_deref(), KEYS_PER_STATE_READ)?;
+                    let page = r.key_owners_in_range(&at, end.as_deref(), KEYS_PER_STATE_READ)?;
                     let last = page.last().map(|(key, _)| key.clone());
                     let mut found = Vec::new();
                     for (key, inode) in page {
@@ -577,7 +577,7 @@ impl Objects {
                         let object = object.as_ref().map(|(object, written)| (object, *written));
                         // An error means that the inode's record is damaged. The inode is skipped
                         // and left to `ebb fsck`, so that the other files are still compared.
-                        if r.is_contradicted(inode, begun, object).unwrap_or(false) {
+                        if r.is_contradicted_by_listing(inode, begun, object).unwrap_or(false) {
                             found.push(inode);
                         }
                     }
@@ -614,7 +614,7 @@ impl Objects {
                 for object in step {
                     // Most keys belong to known files, and are skipped here.
                     if r.owner_of(&object.key)?.is_none()
-                        && let Ok(Some((dir, end))) = r.unknown_name(&object.key)
+                        && let Ok(Some((dir, end))) = r.first_missing_component(&object.key)
                     {
                         unknown.push((dir, end, object));
                     }
@@ -641,7 +641,12 @@ impl Objects {
         for (dir, entries) in new {
             self.load_directory_attrs(dir).await?;
             match self
-                .submit_internal(Command::Ingest { dir, listed_at, entries, page: None })
+                .submit_internal(Command::Ingest {
+                    dir,
+                    applied_count_at_listing: listed_at,
+                    entries,
+                    page: None,
+                })
                 .await
             {
                 // `Invalid` means that the state machine no longer remembers all deletes since the

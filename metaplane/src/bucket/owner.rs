@@ -613,7 +613,7 @@ impl Objects {
         };
         match state {
             None => {
-                let be = Command::Shard(ShardCommand::Be(self.shard));
+                let be = Command::Shard(ShardCommand::SetShardIdentity(self.shard));
                 self.submit_internal(be).await.map_err(|e| raft(e.to_string()))?;
                 if let Some(table) = self.read_user_table().await?.map(Box::new) {
                     let copy = Command::SetUserTable { user_table: table, after: None };
@@ -623,7 +623,7 @@ impl Objects {
                     cluster: self.cluster,
                     pg_count: self.config.pg_count,
                     incarnation,
-                    backed: true,
+                    lists_root_from_s3: true,
                     access: self.root_access_settings(),
                 };
                 self.submit_internal(format).await.map_err(|e| raft(e.to_string()))?;

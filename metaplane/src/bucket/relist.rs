@@ -27,7 +27,7 @@ impl Objects {
         let (mut walk, mut inodes) = (ebb_namespace::Walk::below(root), vec![root]);
         while !inodes.is_empty() || !walk.is_done() {
             for dir in inodes {
-                if let Ok(Some(_)) = self.voter.peek(|_, r| r.listed(dir)).map_err(fs_error)? {
+                if let Ok(Some(_)) = self.voter.peek(|_, r| r.listed_at(dir)).map_err(fs_error)? {
                     self.relist_directory(dir).await?;
                 }
             }
@@ -46,7 +46,9 @@ impl Objects {
         for _ in 0..RELIST_PAGES_MAX {
             let (prefix, listed_at) = self
                 .voter
-                .peek(|_, r| -> FsResult<_> { Ok((r.directory_origin(dir)?.0, r.sequence()?)) })
+                .peek(|_, r| -> FsResult<_> {
+                    Ok((r.prefix_and_listing_state(dir)?.0, r.sequence()?))
+                })
                 .map_err(fs_error)??;
             count(&self.counts.s3_lists);
             let request = ListRequest {
@@ -85,7 +87,7 @@ impl Objects {
             self.voter
                 .step(|_, r| -> FsResult<()> {
                     for e in step {
-                        let Some(inode) = r.holder(dir, &e.name)? else {
+                        let Some(inode) = r.name_owner(dir, &e.name)? else {
                             // The name is new. It is skipped if the lookup fails, which means that
                             // the name isn't a valid file name.
                             new.extend(r.lookup_state(dir, &e.name).is_ok().then_some(e));
@@ -99,7 +101,7 @@ impl Objects {
                         // An error means that the inode's record is damaged. The inode is skipped
                         // and left to `ebb fsck`, so that the other files are still compared.
                         if listed.is_some()
-                            && r.is_contradicted(inode, begun, listed).unwrap_or(false)
+                            && r.is_contradicted_by_listing(inode, begun, listed).unwrap_or(false)
                         {
                             changed.push(inode);
                         }
@@ -115,7 +117,8 @@ impl Objects {
         if new.is_empty() {
             return Ok(());
         }
-        let ingest = Command::Ingest { dir, listed_at, entries: new, page: None };
+        let ingest =
+            Command::Ingest { dir, applied_count_at_listing: listed_at, entries: new, page: None };
         match self.submit_internal(ingest).await {
             // The state machine no longer remembers all deletes since the LIST was sent, and so
             // refuses the page. The next listing finds the new names again.
@@ -137,11 +140,13 @@ impl Objects {
             let (missing, last) = self
                 .voter
                 .step(|_, r| -> FsResult<_> {
-                    let page = r.entries_held(dir, &after, ENTRIES_PER_STATE_READ)?;
+                    let page = r.entries_with_owners(dir, &after, ENTRIES_PER_STATE_READ)?;
                     let last = page.last().map(|(name, _)| name.clone());
                     let mut missing = Vec::new();
                     for (name, inode) in page {
-                        if !names.contains(&name) && r.is_contradicted(inode, begun, None)? {
+                        if !names.contains(&name)
+                            && r.is_contradicted_by_listing(inode, begun, None)?
+                        {
                             missing.push(inode);
                         }
                     }

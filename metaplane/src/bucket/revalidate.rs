@@ -6,7 +6,7 @@ use super::attributes;
 use super::outside::S3_COMPARISON_WAIT_MAX;
 use crate::base::{count, fs_error};
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::flush::Adopt;
+use ebb_metaplane_protocol::flush::OutsideChange;
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_namespace::Revalidation;
 use std::time::Instant;
@@ -45,7 +45,7 @@ impl Objects {
         if let Some(info) = same {
             self.comparisons.record_key_compared(&known.key, asked);
             let written = attributes::written_at(info.last_modified.into());
-            if written <= known.validated
+            if written <= known.validated_at
                 || self.comparisons.unchecked_mtime(inode, written) < written
             {
                 return Ok(());
@@ -70,7 +70,8 @@ impl Objects {
         }
         count(&self.counts.outside_changes);
         tracing::info!(key = known.key, "another program changed the object");
-        let adopt = Adopt { inode, lineage: known.lineage, old_etag: Some(known.etag), object };
+        let adopt =
+            OutsideChange { inode, lineage: known.lineage, old_etag: Some(known.etag), object };
         self.submit_internal(Command::Adopt(vec![adopt])).await?;
         Ok(())
     }

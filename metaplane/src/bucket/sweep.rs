@@ -4,7 +4,7 @@
 use super::Objects;
 use ebb_bucket::{Bucket, ListRequest, S3Error};
 use ebb_dataplane_protocol::Incarnation;
-use ebb_metaplane_protocol::job::SPILLED;
+use ebb_metaplane_protocol::job::SPILL_KEY_PREFIX;
 use futures::{StreamExt, TryStreamExt};
 
 /// Maximum number of objects that are deleted concurrently.
@@ -27,17 +27,17 @@ impl Objects {
 
 async fn delete_spilled_objects(bucket: &Bucket, ours: Incarnation) -> Result<(), S3Error> {
     let is_old = |key: &str| {
-        let incarnation = key.strip_prefix(SPILLED).and_then(|rest| rest.split_once('/'));
+        let incarnation = key.strip_prefix(SPILL_KEY_PREFIX).and_then(|rest| rest.split_once('/'));
         incarnation.is_some_and(|(number, _)| number.parse().is_ok_and(|n: u16| n < ours.0))
     };
-    let mut request = ListRequest { prefix: SPILLED.into(), ..ListRequest::default() };
+    let mut request = ListRequest { prefix: SPILL_KEY_PREFIX.into(), ..ListRequest::default() };
     loop {
         let mut page = bucket.list(&request).await?;
         page.objects.retain(|object| is_old(&object.key));
         futures::stream::iter(page.objects)
             .map(Ok)
             .try_for_each_concurrent(DELETES_IN_FLIGHT_MAX, |object| async move {
-                bucket.delete_sums(&object.key).await?;
+                bucket.delete_checksums(&object.key).await?;
                 bucket.delete(&object.key, None).await
             })
             .await?;

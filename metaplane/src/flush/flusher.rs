@@ -556,7 +556,8 @@ impl Flusher {
         via_temporary: bool,
         results: &mut HashMap<InodeId, FlushResult>,
     ) -> FsResult<Vec<PlannedUpload>> {
-        let begin = Command::FlushBegin { inodes: inodes.to_vec(), via_temporary };
+        let begin =
+            Command::FlushBegin { inodes: inodes.to_vec(), via_temporary_key: via_temporary };
         let reply = self.submit_internal(begin).await?;
         let CommandReply::Tickets(tickets) = reply else { return Err(unexpected_reply(&reply)) };
         let to_seal: Vec<FileToSeal> = tickets

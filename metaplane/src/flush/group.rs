@@ -287,7 +287,7 @@ impl Flusher {
             if may_land {
                 doubts.push(self.unanswered_request_record(
                     plan.nonce,
-                    plan.expires_s.map(|_| SHORT_LIVED_PUT_LANDS_MS),
+                    plan.expires_s.map(|_| SHORT_LIVED_PUT_EFFECT_DELAY_MAX_MS),
                 ));
             }
             let flushed = match &outcome {
@@ -341,7 +341,7 @@ fn flush_result_of(result: &AttemptResult, bytes: u64) -> FlushResult {
         AttemptResult::Missing | AttemptResult::Deleted => FlushResult::Failed(
             "another program deleted its object; the next flush stores it".into(),
         ),
-        AttemptResult::LeftOver(_) => FlushResult::Failed(
+        AttemptResult::LateObject(_) => FlushResult::Failed(
             "S3 applied an earlier, lost request; the next flush stores it again".into(),
         ),
         AttemptResult::Ambiguous => FlushResult::Failed("no reply from S3; a HEAD follows".into()),

@@ -15,7 +15,7 @@ use crate::base::{StopSignal, count, fs_error};
 use crate::bucket::attributes;
 use ebb_bucket::{ErrorKind, Etag, S3Error, SHORT_LIVED_TTL};
 use ebb_dataplane_protocol::control::PutCondition;
-use ebb_metaplane_protocol::flush::{AttemptResult, Doubt, KeyWork, KeyWorkKind, UploadMethod};
+use ebb_metaplane_protocol::flush::{AttemptResult, KeyWork, KeyWorkKind, LostReply, UploadMethod};
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use ebb_namespace::FlushStage;
 use ebb_voter::random;
@@ -71,7 +71,7 @@ struct S3RequestOutcome {
     result: AttemptResult,
     /// Set if S3 may still apply the request, or to record that it no longer can. This is committed
     /// before `result`.
-    late_arrival_record: Option<Doubt>,
+    late_arrival_record: Option<LostReply>,
 }
 
 /// The outcome of an attempt to delete an S3 object.
@@ -88,8 +88,11 @@ impl DeleteOutcome {
     }
 
     fn from_error(error: &S3Error) -> Self {
-        let cause =
-            if error.is_lasting() { FailureCause::RefusedChange } else { FailureCause::Transient };
+        let cause = if error.is_permanent() {
+            FailureCause::RefusedChange
+        } else {
+            FailureCause::Transient
+        };
         Self { cause, ..Self::definite(AttemptResult::Failed(error.to_string())) }
     }
 }
@@ -144,18 +147,22 @@ impl Flusher {
 
     /// Builds the record that the reply to an S3 write or delete was lost. S3 may still apply the
     /// request, but not after `at_most_ms`, if that is known.
-    pub(crate) fn unanswered_request_record(&self, nonce: u128, at_most_ms: Option<u64>) -> Doubt {
+    pub(crate) fn unanswered_request_record(
+        &self,
+        nonce: u128,
+        at_most_ms: Option<u64>,
+    ) -> LostReply {
         let valid_ms = self.config.timings.request_valid_ms.min(at_most_ms.unwrap_or(u64::MAX));
-        Doubt { nonce, valid_ms }
+        LostReply { nonce, valid_ms }
     }
 
     /// Commits the records of unanswered S3 requests. All go into one Raft command, because an
     /// outage of S3 leaves thousands.
-    pub(crate) async fn commit_unanswered_requests(&self, doubts: Vec<Doubt>) -> FsResult<()> {
+    pub(crate) async fn commit_unanswered_requests(&self, doubts: Vec<LostReply>) -> FsResult<()> {
         if doubts.is_empty() {
             return Ok(());
         }
-        self.submit(Command::KeyDoubt(doubts)).await.map(drop)
+        self.submit(Command::RecordLostReplies(doubts)).await.map(drop)
     }
 
     /// Makes the leader send the pending S3 deletes at once, because a caller waits for them.
@@ -363,13 +370,15 @@ impl Flusher {
             futures::stream::iter(begun.collect::<Vec<_>>()).map(|(nonce, key)| async move {
                 let result = match self.objects.head(&key).await {
                     Ok(Some(info)) => match self.find_abandoned_write(&key, &info) {
-                        Ok(found) => found.map_or(AttemptResult::Deleted, AttemptResult::LeftOver),
+                        Ok(found) => {
+                            found.map_or(AttemptResult::Deleted, AttemptResult::LateObject)
+                        }
                         Err(e) => AttemptResult::Failed(e.to_string()),
                     },
                     Ok(None) => AttemptResult::Deleted,
                     // S3 will always refuse this HEAD, so a later check wouldn't tell more. The
                     // check ends as if the key had no object.
-                    Err(e) if e.is_lasting() => AttemptResult::Deleted,
+                    Err(e) if e.is_permanent() => AttemptResult::Deleted,
                     Err(e) => AttemptResult::Failed(e.to_string()),
                 };
                 if let AttemptResult::Failed(why) = &result {
@@ -430,7 +439,7 @@ impl Flusher {
             return Ok(AttemptResult::Failed("the object is still there".into()));
         }
         if let Some(found) = self.find_abandoned_write(key, &info)? {
-            return Ok(AttemptResult::LeftOver(found));
+            return Ok(AttemptResult::LateObject(found));
         }
         Ok(AttemptResult::Foreign(
             attributes::describe_foreign_object(&self.objects.bucket, key, &info).await?,
@@ -458,7 +467,7 @@ impl Flusher {
                 let left = wait.time_left();
                 if left + TIME_LEFT_COMMIT_INTERVAL <= Duration::from_millis(*logged_ms) {
                     let valid_ms = left.as_micros().div_ceil(1_000) as u64;
-                    shorter.push(Doubt { nonce, valid_ms });
+                    shorter.push(LostReply { nonce, valid_ms });
                 }
             }
         }
@@ -556,7 +565,7 @@ impl Flusher {
             self.flushes.failures.retry_no_later_than(&inode, Instant::now());
         }
         // The request has expired: nothing has to wait for it any more (R33).
-        let doubt = (lands_for == Some(Duration::ZERO)).then_some(Doubt { nonce, valid_ms: 0 });
+        let doubt = (lands_for == Some(Duration::ZERO)).then_some(LostReply { nonce, valid_ms: 0 });
         Some(S3RequestOutcome { nonce, result, late_arrival_record: doubt })
     }
 

@@ -6,7 +6,7 @@ use super::failures::{Failure, FailureCause};
 use super::flusher::{BATCH_INODES_MAX, FlushResult};
 use crate::base::fs_error;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::admin::{Conflict, FlushReport, Unstored};
+use ebb_metaplane_protocol::admin::{Conflict, FlushReport, UnstoredChanges};
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_namespace::Change;
 use std::collections::{HashMap, HashSet};
@@ -160,7 +160,7 @@ impl Flusher {
     /// Returns, for `ebb status`, the files and S3 keys of this metadata shard whose upload or
     /// delete keeps failing, and the recent conflicts. A conflict is no longer shown once a user
     /// renames or removes its file.
-    pub(crate) fn overdue_report(&self) -> Unstored {
+    pub(crate) fn overdue_report(&self) -> UnstoredChanges {
         let now = Instant::now();
         let waited = |failure: &Failure| (now - failure.first_failed_at).as_secs();
         let (mut files, mut named_files) =
@@ -196,7 +196,7 @@ impl Flusher {
             .collect();
         let is_refused =
             self.flushes.failures.has_refusal() || self.flushes.key_failures.has_refusal();
-        Unstored { overdue: warnings, is_refused, conflicts }
+        UnstoredChanges { overdue: warnings, is_refused, conflicts }
     }
 
     /// Undoes, in this metadata shard, the changes without file data (such as renames and deletes)

@@ -14,7 +14,7 @@ use crate::nodes::cores;
 use crate::nodes::seal::SealResult;
 use ebb_bucket::{Condition, ErrorKind, Etag, Metadata, Part};
 use ebb_dataplane_protocol::control::{Control, ControlReply, StoreOutcome, UploadPart};
-use ebb_dataplane_protocol::{Backing, ClusterMap, STRIPE_BYTES, StripeIndex};
+use ebb_dataplane_protocol::{BackingObject, ClusterMap, STRIPE_BYTES, StripeIndex};
 use ebb_metaplane_protocol::flush::StorePlan;
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
@@ -31,7 +31,7 @@ const PART_ATTEMPTS_MAX: usize = 3;
 pub(super) const RELAYED_BYTES_MAX: usize = 128 << 20;
 
 // The two sizes must be equal, because an object's stored checksums have one line for each stripe.
-const _: () = assert!(STRIPE_BYTES == ebb_bucket::SUMMED_PART_BYTES);
+const _: () = assert!(STRIPE_BYTES == ebb_bucket::CHECKSUMMED_PART_BYTES);
 
 /// One list of checksums for each stripe. A list is empty if its checksums are unknown.
 pub(super) type StripeChecksums = Vec<Vec<u32>>;
@@ -48,8 +48,8 @@ pub(super) struct ObjectSource<'a> {
 impl<'a> ObjectSource<'a> {
     pub(super) fn new(plan: &'a StorePlan, sealed: &SealResult, map: &'a ClusterMap) -> Self {
         let extents = sealed.dirty_ranges.iter().filter(|e| e.start < e.end);
-        let dirty =
-            extents.flat_map(|e| (e.start / STRIPE_BYTES) as u32..StripeIndex::count_for(e.end));
+        let dirty = extents
+            .flat_map(|e| (e.start / STRIPE_BYTES) as u32..StripeIndex::count_for_bytes(e.end));
         Self { plan, map, dirty_stripes: dirty.collect() }
     }
 
@@ -60,7 +60,7 @@ impl<'a> ObjectSource<'a> {
 
     /// Returns the existing S3 object from which these stripes can be copied. Returns `None` if a
     /// stripe is dirty, or the object doesn't have all their bytes.
-    fn copyable_object_for(&self, stripes: &Range<u32>) -> Option<&'a Backing> {
+    fn copyable_object_for(&self, stripes: &Range<u32>) -> Option<&'a BackingObject> {
         let is_clean = self.dirty_stripes.range(stripes.clone()).next().is_none();
         let base = self.plan.layout.backing.as_ref().filter(|_| self.plan.is_on_nodes());
         base.filter(|base| is_clean && self.byte_range_of(stripes).end <= base.valid_bytes())
@@ -81,7 +81,7 @@ pub(super) struct CopySource<'a> {
 /// Divides an object of `length` bytes into at most `parts_max` upload parts, and returns the range
 /// of stripes of each part.
 fn stripes_of_parts(length: u64, parts_max: u32) -> impl Iterator<Item = Range<u32>> {
-    let stripes = StripeIndex::count_for(length).max(1);
+    let stripes = StripeIndex::count_for_bytes(length).max(1);
     let each = stripes.div_ceil(parts_max.max(1));
     (0..stripes.div_ceil(each)).map(move |part| part * each..stripes.min((part + 1) * each))
 }
@@ -182,7 +182,7 @@ impl Flusher {
                     .await?;
             let bucket = &self.objects.bucket;
             let done = bucket.complete_multipart(&key, &upload.id, &parts, &Condition::None).await;
-            self.objects.s3_health.record_result(done).map_err(|e| e.prevents())?;
+            self.objects.s3_health.record_result(done).map_err(|e| e.outcome_of_unsent())?;
             Ok(sums.into_iter().flatten().collect())
         };
         match fill.await {
@@ -222,7 +222,11 @@ impl Flusher {
         // object was replaced by a shorter one.
         let is_checked = condition.is_some() || !conditions.part_copy && copied.is_ok();
         if let Some(etag) = from.etag.filter(|_| !is_checked) {
-            let found = self.objects.head_known_object(from.key).await.map_err(|e| e.prevents())?;
+            let found = self
+                .objects
+                .head_known_object(from.key)
+                .await
+                .map_err(|e| e.outcome_of_unsent())?;
             if found.is_none_or(|info| info.etag != *etag) {
                 return Err(StoreOutcome::ConditionFailed);
             }
@@ -290,7 +294,9 @@ impl Flusher {
             // aren't copied.
             let is_same = bytes.end == base.length || start + STRIPE_BYTES <= bytes.end;
             sums.push(match is_same && base.length > STRIPE_BYTES {
-                true => self.objects.bucket.part_sums(&base.key, &etag, base.length, start).await,
+                true => {
+                    self.objects.bucket.part_checksums(&base.key, &etag, base.length, start).await
+                }
                 false => Vec::new(),
             });
         }
@@ -397,7 +403,9 @@ mod tests {
         for length in [0, 1, STRIPE_BYTES + 1, limit, limit + 1, 1 << 40, FILE_BYTES_MAX] {
             let parts: Vec<_> = stripes_of_parts(length, 10_000).collect();
             assert!(parts.len() <= 10_000 && parts[0].len() as u64 * STRIPE_BYTES <= 5 << 30);
-            assert!(parts.iter().cloned().flatten().eq(0..StripeIndex::count_for(length).max(1)));
+            assert!(
+                parts.iter().cloned().flatten().eq(0..StripeIndex::count_for_bytes(length).max(1))
+            );
             assert_eq!(parts[0].len() == 1, length <= limit);
         }
     }

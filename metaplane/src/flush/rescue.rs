@@ -139,7 +139,7 @@ impl Flusher {
                 parts.push(self.copy_part(&upload, number, part).await?);
             }
             let done = self.objects.bucket.complete_multipart(&key, &upload.id, &parts, &condition);
-            self.objects.s3_health.record_result(done.await).map_err(|e| e.prevents())
+            self.objects.s3_health.record_result(done.await).map_err(|e| e.outcome_of_unsent())
         };
         // After a failure the upload is aborted. If the object was completed and only S3's reply
         // was lost, the next attempt replaces the object.
@@ -158,7 +158,7 @@ impl Flusher {
     ) -> Result<Condition, StoreOutcome> {
         let honoured = self.objects.conditions();
         let is_ours = |tag: EbbTag| (tag.cluster, tag.inode) == (self.cluster.0, plan.inode.0);
-        match self.objects.head(key).await.map_err(|e| e.prevents())? {
+        match self.objects.head(key).await.map_err(|e| e.outcome_of_unsent())? {
             None if honoured.complete_if_absent => Ok(Condition::IfAbsent),
             Some(info) if !EbbTag::from_metadata(&info.metadata).is_some_and(is_ours) => {
                 Err(StoreOutcome::Failed(format!("another program's object has the key '{key}'")))

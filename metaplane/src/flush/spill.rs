@@ -77,7 +77,7 @@ impl Flusher {
     }
 
     fn is_any_in_memory(&self, cores: &[(CoreRef, CoreStats)]) -> bool {
-        self.map().is_ok_and(|map| cores.iter().any(|(core, _)| map.is_in_memory(core.node)))
+        self.map().is_ok_and(|map| cores.iter().any(|(core, _)| map.is_memory_node(core.node)))
     }
 
     fn is_sizing_automatic(&self) -> bool {

@@ -16,11 +16,11 @@ use ebb_dataplane_protocol::control::{
     Control, ControlReply, PutCondition, PutObject, StoreOutcome,
 };
 use ebb_dataplane_protocol::{
-    Backing, ByteRange, ClusterMap, CoreRef, Grant, GrantMode, STRIPE_BYTES, SessionId,
+    BackingObject, ByteRange, ClusterMap, CoreRef, Grant, GrantMode, STRIPE_BYTES, SessionId,
     SignedGrant, StripeIndex,
 };
 use ebb_metaplane_protocol::flush::{
-    AttemptResult, BaseChange, BaseFound, LeftOver, StorePlan, UploadMethod,
+    AttemptResult, BaseChange, BaseKeyContent, LateObject, StorePlan, UploadMethod,
 };
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use futures::StreamExt;
@@ -95,7 +95,7 @@ impl Flusher {
         if plan.condition == PutCondition::None || self.plan_has_enforced_condition(plan) {
             return Ok(plan.condition.clone());
         }
-        let found = self.objects.head(&plan.key).await.map_err(|e| e.prevents())?;
+        let found = self.objects.head(&plan.key).await.map_err(|e| e.outcome_of_unsent())?;
         let holds = match (&plan.condition, &found) {
             (PutCondition::IfAbsent, None) => true,
             (PutCondition::IfMatch(etag), Some(info)) => info.etag.as_str() == etag,
@@ -142,16 +142,16 @@ impl Flusher {
     async fn read_base_object_info(
         &self,
         plan: &StorePlan,
-        base: &Backing,
+        base: &BackingObject,
     ) -> Result<Option<ObjectInfo>, StoreOutcome> {
         let more = async {
-            match plan.foreign {
+            match plan.has_foreign_metadata {
                 true => self.objects.bucket.tags_and_grants(&base.key).await,
                 false => Ok(Metadata::new()),
             }
         };
         let (info, more) = tokio::join!(self.objects.head_known_object(&base.key), more);
-        let failed = |e: S3Error| e.prevents();
+        let failed = |e: S3Error| e.outcome_of_unsent();
         let (info, more) = (info.map_err(failed)?, more.map_err(failed)?);
         Ok(info.filter(|info| info.etag.as_str() == base.etag).map(|mut info| {
             info.metadata.extend(more);
@@ -163,7 +163,7 @@ impl Flusher {
     /// old object are kept.
     async fn metadata_of(&self, plan: &StorePlan) -> Result<Metadata, StoreOutcome> {
         let ours = attributes::metadata_of(self.cluster, &self.key, plan);
-        let Some(base) = plan.layout.backing.as_ref().filter(|_| plan.foreign) else {
+        let Some(base) = plan.layout.backing.as_ref().filter(|_| plan.has_foreign_metadata) else {
             return Ok(ours);
         };
         Ok(match self.read_base_object_info(plan, base).await? {
@@ -186,7 +186,7 @@ impl Flusher {
             Ok(sent) => sent,
             Err(outcome) => return outcome,
         };
-        let bucket = self.objects.bucket.until(plan.expires_s);
+        let bucket = self.objects.bucket.with_expiry(plan.expires_s);
         let put = bucket.put(&plan.key, body, &metadata, &Condition::from(&sent)).await;
         to_store_outcome(self.objects.s3_health.record_result(put))
     }
@@ -229,11 +229,12 @@ impl Flusher {
         match self.objects.head(&plan.key).await {
             Ok(Some(found)) => to_store_outcome(Ok(found.etag)),
             Ok(None) => {
-                let (bucket, none) = (self.objects.bucket.until(plan.expires_s), Metadata::new());
+                let (bucket, none) =
+                    (self.objects.bucket.with_expiry(plan.expires_s), Metadata::new());
                 let put = bucket.put(&plan.key, Vec::<u8>::new(), &none, &Condition::None).await;
                 to_store_outcome(self.objects.s3_health.record_result(put))
             }
-            Err(e) => e.prevents(),
+            Err(e) => e.outcome_of_unsent(),
         }
     }
 
@@ -249,7 +250,7 @@ impl Flusher {
             Err(outcome) => return outcome,
         };
         let mut metadata = attributes::metadata_of(self.cluster, &self.key, plan);
-        if plan.foreign {
+        if plan.has_foreign_metadata {
             metadata = attributes::merge_metadata(&base.metadata, metadata, plan);
         }
         // The copy has the same bytes as the source object, so it inherits the source's checksums.
@@ -279,7 +280,7 @@ impl Flusher {
                 match self.objects.head(&backing.key).await {
                     Ok(Some(info)) if info.etag == etag => StoreOutcome::ConditionFailed,
                     Ok(_) => StoreOutcome::BaseGone,
-                    Err(e) => e.prevents(),
+                    Err(e) => e.outcome_of_unsent(),
                 }
             }
             result => to_store_outcome(result),
@@ -390,7 +391,7 @@ impl Flusher {
         self.end_upload(upload, true).await;
         if plan.attr.size > STRIPE_BYTES
             && let Err(e) =
-                bucket.put_sums(&plan.key, &Etag::new(etag), plan.attr.size, &sums).await
+                bucket.put_checksums(&plan.key, &Etag::new(etag), plan.attr.size, &sums).await
         {
             tracing::warn!(error = %e, "an object's checksums were not stored; reads of it are unchecked");
         }
@@ -453,7 +454,7 @@ impl Flusher {
     pub(crate) async fn delete_old_checksums(&self, key: &str, had: &PutCondition) {
         if let PutCondition::IfMatch(etag) = had
             && Etag::new(etag).is_of_parts()
-            && let Err(e) = self.objects.bucket.delete_sums(key).await
+            && let Err(e) = self.objects.bucket.delete_checksums(key).await
         {
             tracing::debug!(error = %e, "checksums of a deleted object were not deleted");
         }
@@ -469,11 +470,11 @@ impl Flusher {
             .await
             .map_err(|e| crate::bucket::fs_error(&e))?;
         let found = match info {
-            None => BaseFound::Gone,
+            None => BaseKeyContent::Gone,
             Some(info) if info.etag.as_str() == base.etag => return Ok(()),
             Some(info) => match self.find_abandoned_write(&base.key, &info)? {
-                Some(found) => BaseFound::LeftOver(found),
-                None => BaseFound::Foreign(
+                Some(found) => BaseKeyContent::LateObject(found),
+                None => BaseKeyContent::Foreign(
                     attributes::describe_foreign_object(&self.objects.bucket, &base.key, &info)
                         .await?,
                 ),
@@ -516,7 +517,7 @@ impl Flusher {
             return Ok(not_done("the object is unchanged"));
         }
         if let Some(found) = self.find_abandoned_write(attempt.key, &info)? {
-            return Ok(AttemptResult::LeftOver(found));
+            return Ok(AttemptResult::LateObject(found));
         }
         let object =
             attributes::describe_foreign_object(&self.objects.bucket, attempt.key, &info).await?;
@@ -531,13 +532,14 @@ impl Flusher {
         &self,
         key: &str,
         info: &ObjectInfo,
-    ) -> FsResult<Option<LeftOver>> {
+    ) -> FsResult<Option<LateObject>> {
         let Some(tag) = ebb_bucket::EbbTag::from_metadata(&info.metadata) else { return Ok(None) };
         if tag.cluster != self.cluster.0 {
             return Ok(None);
         }
-        let ours = self.voter.peek(|_, r| r.is_given_up(key, tag.nonce)).map_err(fs_error)??;
-        Ok(ours.then(|| LeftOver {
+        let ours =
+            self.voter.peek(|_, r| r.is_dangling_request(key, tag.nonce)).map_err(fs_error)??;
+        Ok(ours.then(|| LateObject {
             nonce: tag.nonce,
             etag: info.etag.as_str().to_owned(),
             length: info.size,

@@ -63,7 +63,8 @@ impl Flusher {
         metadata: &Metadata,
     ) -> Result<OpenUpload<'_>, StoreOutcome> {
         let created = self.objects.bucket.create_multipart(key, metadata).await;
-        let id = self.objects.s3_health.record_result(created).map_err(|e| e.prevents())?;
+        let id =
+            self.objects.s3_health.record_result(created).map_err(|e| e.outcome_of_unsent())?;
         let logged = Upload { key: key.to_owned(), id: id.as_str().to_owned() };
         self.flushes.uploads.lock_set().insert(logged.clone());
         let begun =
@@ -95,7 +96,7 @@ impl Flusher {
         };
         let removed = remove.await;
         match &removed {
-            Err(error) if error.is_lasting() => tracing::warn!(%error, "an upload's parts stay"),
+            Err(error) if error.is_permanent() => tracing::warn!(%error, "an upload's parts stay"),
             // The error is transient. The upload stays in the Raft state, so the periodic sweep
             // tries again.
             Err(_) => return false,

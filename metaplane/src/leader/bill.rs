@@ -9,7 +9,9 @@ use crate::service::Service;
 use ebb_bucket::ListRequest;
 use ebb_dataplane_protocol::control::{Control, ControlReply, FileUsage, UsageScanCursor};
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, InodeId, UserId, VolumeId};
-use ebb_metaplane_protocol::bill::{Cached, Hours, LINES_MAX, Line, hour_of};
+use ebb_metaplane_protocol::bill::{
+    BILL_LINES_MAX, BillLine, BillLinesByHour, CachedBytes, hour_of,
+};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, Time};
@@ -37,14 +39,14 @@ fn billing_prefix_of_hour(hour: u64) -> String {
 
 /// Accumulates billing lines into one total for each pair of user and path.
 #[derive(Default)]
-struct BillingTotals(BTreeMap<(String, String), Line>);
+struct BillingTotals(BTreeMap<(String, String), BillLine>);
 
 impl BillingTotals {
-    fn add(&mut self, line: Line) {
+    fn add(&mut self, line: BillLine) {
         let key = (line.user.clone(), line.path.clone());
         let before = self.0.get(&key).map(|sum| sum.used).unwrap_or_default();
-        self.0.insert(key, Line { used: line.used.plus(before), ..line });
-        if self.0.len() > 2 * LINES_MAX {
+        self.0.insert(key, BillLine { used: line.used.plus(before), ..line });
+        if self.0.len() > 2 * BILL_LINES_MAX {
             self.merge_smallest_jobs();
         }
     }
@@ -52,14 +54,15 @@ impl BillingTotals {
     /// Merges the billing lines of the smallest jobs into one line for each user, until all lines
     /// fit into a reply.
     fn merge_smallest_jobs(&mut self) {
-        let is_job = |line: &&Line| line.path.starts_with(&format!("/{JOBS_PATH}/"));
-        let mut jobs: Vec<Line> = self.0.values().filter(is_job).cloned().collect();
+        let is_job = |line: &&BillLine| line.path.starts_with(&format!("/{JOBS_PATH}/"));
+        let mut jobs: Vec<BillLine> = self.0.values().filter(is_job).cloned().collect();
         jobs.sort_by_key(|job| job.used.stored);
-        jobs.truncate(self.0.len().saturating_sub(LINES_MAX));
+        jobs.truncate(self.0.len().saturating_sub(BILL_LINES_MAX));
         for job in &jobs {
             self.0.remove(&(job.user.clone(), job.path.clone()));
         }
-        jobs.into_iter().for_each(|job| self.add(Line { path: format!("/{JOBS_PATH}"), ..job }));
+        jobs.into_iter()
+            .for_each(|job| self.add(BillLine { path: format!("/{JOBS_PATH}"), ..job }));
     }
 }
 
@@ -94,7 +97,7 @@ impl Service {
         });
         let asked: Vec<_> = cores.map(|core| self.scan_core_usage(&map, core)).collect();
         let mut answers = futures::stream::iter(asked).buffer_unordered(CONCURRENT_READS_MAX);
-        let mut volumes: BTreeMap<VolumeId, (Cached, u64)> = BTreeMap::new();
+        let mut volumes: BTreeMap<VolumeId, (CachedBytes, u64)> = BTreeMap::new();
         while let Some((core, files)) = answers.next().await {
             let step = self.voter.step(|_, r| {
                 // A file that this metadata shard doesn't have is counted by the shard that has it.
@@ -102,7 +105,7 @@ impl Service {
                     files.iter().filter_map(|f| Some((r.volume_of_inode(f.inode).ok()?, f)))
                 {
                     let (cached, dirty) = volumes.entry(volume).or_default();
-                    let is_memory = map.is_in_memory(core.node);
+                    let is_memory = map.is_memory_node(core.node);
                     *(if is_memory { &mut cached.memory } else { &mut cached.device }) +=
                         file.bytes;
                     *dirty += file.dirty_bytes;
@@ -135,7 +138,7 @@ impl Service {
     /// the bill.
     async fn scan_core_usage(&self, map: &ClusterMap, core: CoreRef) -> (CoreRef, Vec<FileUsage>) {
         let mut next =
-            Some(UsageScanCursor { from: InodeId(0), phase: ebb_voter::random() as u64 });
+            Some(UsageScanCursor { from: InodeId(0), sample_phase: ebb_voter::random() as u64 });
         let mut files = Vec::new();
         while let Some(at) = next.take() {
             match self
@@ -163,8 +166,11 @@ impl Service {
     }
 
     /// Returns this metadata shard's billing lines up to now, grouped by hour.
-    pub(crate) async fn shard_billing_lines(&self) -> FsResult<Hours> {
-        self.voter.read(|_, r| r.hours(now().max(r.clock()?))).await.map_err(fs_error)?
+    pub(crate) async fn shard_billing_lines(&self) -> FsResult<BillLinesByHour> {
+        self.voter
+            .read(|_, r| r.bill_lines_by_hour(now().max(r.clock()?)))
+            .await
+            .map_err(fs_error)?
     }
 
     /// Writes this metadata shard's billing lines to the bucket: those of the hour `only`, or with
@@ -191,10 +197,11 @@ impl Service {
         // A read-only cluster can't write to the bucket, so its billing lines stay in the state
         // machine.
         while !self.config.bucket.read_only
-            && let Some(hour) = self.voter.peek(|_, r| r.past_hour()).map_err(fs_error)??
+            && let Some(hour) =
+                self.voter.peek(|_, r| r.oldest_finished_bill_hour()).map_err(fs_error)??
         {
             self.store_billing_hours(Some(hour)).await?;
-            self.submit_internal(Command::ForgetHour(hour)).await?;
+            self.submit_internal(Command::ForgetBillHour(hour)).await?;
         }
         Ok(())
     }
@@ -205,11 +212,11 @@ impl Service {
         &self,
         since: Time,
         of: Option<UserId>,
-    ) -> FsResult<Vec<Line>> {
+    ) -> FsResult<Vec<BillLine>> {
         let (first, mut sums, mut known) =
             (hour_of(since), BillingTotals::default(), HashSet::new());
-        let mut add = |lines: Vec<Line>| {
-            let is_asked = |line: &Line| of.is_none_or(|user| user == line.owner);
+        let mut add = |lines: Vec<BillLine>| {
+            let is_asked = |line: &BillLine| of.is_none_or(|user| user == line.owner);
             lines.into_iter().filter(is_asked).for_each(|line| sums.add(line));
         };
         // The metadata shards are read before the bucket, so that an hour which is written to the
@@ -253,7 +260,7 @@ impl Service {
         Ok(sums.0.into_values().collect())
     }
 
-    async fn read_billing_lines(&self, key: String) -> FsResult<Vec<Line>> {
+    async fn read_billing_lines(&self, key: String) -> FsResult<Vec<BillLine>> {
         let found = self.objects.read_cluster_object(&key, BILLING_OBJECT_BYTES_MAX).await;
         let Some((bytes, _)) = found.map_err(|e| crate::bucket::fs_error(&e))? else {
             return Ok(Vec::new());

@@ -6,9 +6,9 @@ use crate::base::{StopSignal, again, count, fs_error};
 use crate::nodes::members::{MembershipStep, PlanInput, TargetMembers, plan};
 use crate::nodes::move_queue::ReleaseMode;
 use crate::service::Service;
-use ebb_dataplane_protocol::control::{Control, PgHolding};
+use ebb_dataplane_protocol::control::{Control, PgDirtyState};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, InodeId, PgEntry, PgId};
-use ebb_metaplane_protocol::admin::CutOff;
+use ebb_metaplane_protocol::admin::UnreachableNode;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_namespace::MachineCounts;
 use futures::future::join_all;
@@ -35,7 +35,7 @@ const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(500);
 const HAND_OVER_RETRY_PAUSE: Duration = Duration::from_secs(30);
 
 /// Whether S3 has all the data that a core holds of a placement group: no dirty bytes and no pins.
-fn is_clean(holding: &PgHolding) -> bool {
+fn is_clean(holding: &PgDirtyState) -> bool {
     holding.dirty_bytes == 0 && holding.pins == 0
 }
 
@@ -72,7 +72,7 @@ impl Service {
         &self,
         map: &ClusterMap,
         counts: &MachineCounts,
-        cut_offs: &[CutOff],
+        cut_offs: &[UnreachableNode],
     ) -> (TargetMembers, Vec<(PgId, MembershipStep)>) {
         let (liveness, lease) =
             (&self.nodes.liveness, Duration::from_millis(self.config.timings.lease_ms));
@@ -110,7 +110,7 @@ impl Service {
     /// Returns the data nodes whose leases have ended, each with the placement groups that must
     /// wait for the node. If a metadata shard doesn't answer in time, all groups of those nodes
     /// count as waiting. So a silent shard doesn't delay the promotion of backups.
-    async fn lost_nodes(&self, map: &ClusterMap) -> Vec<CutOff> {
+    async fn lost_nodes(&self, map: &ClusterMap) -> Vec<UnreachableNode> {
         if let Ok(Ok(known)) =
             tokio::time::timeout(PG_PLAN_INTERVAL_MAX * 5, self.nodes.nodes_with_expired_lease(map))
                 .await
@@ -120,7 +120,7 @@ impl Service {
         let lost =
             map.nodes.iter().map(|n| n.id).filter(|node| self.nodes.has_lease_expired(*node));
         let waiting = |node| map.groups_of(node).map(|(pg, _)| pg).collect();
-        lost.map(|node| CutOff { node, since_ms: 0, waiting: waiting(node) }).collect()
+        lost.map(|node| UnreachableNode { node, since_ms: 0, waiting: waiting(node) }).collect()
     }
 
     /// Runs one planning round for the members of the placement groups, and executes the planned
@@ -201,7 +201,7 @@ impl Service {
                 self.spawn_pg_step(map, pg, step, stop);
                 return Ok(());
             }
-            MembershipStep::Stay => (Command::Stay { pg, from }, None),
+            MembershipStep::Stay => (Command::CancelPgMove { pg, from }, None),
             MembershipStep::Add(member) => {
                 (Command::AddMember { pg, from, member }, Some(&self.counts.members_added))
             }
@@ -211,7 +211,7 @@ impl Service {
             MembershipStep::Lost(member) | MembershipStep::Surplus(member) => {
                 let planned = matches!(step, MembershipStep::Surplus(_));
                 (
-                    Command::DropMember { pg, from, member, planned },
+                    Command::DropMember { pg, from, member, is_planned: planned },
                     Some(&self.counts.members_dropped),
                 )
             }
@@ -259,7 +259,7 @@ impl Service {
             }
             let primary = map.group(pg).and_then(|group| map.node(group.primary()?.node));
             let is_urgent = map.replicas(pg, service.config.replicas) <= 1
-                || primary.is_none_or(|n| n.state.drains());
+                || primary.is_none_or(|n| n.state.is_draining());
             let mut moves = service.nodes.group_moves.state();
             match result {
                 Err(_) if matches!(step, MembershipStep::HandOver(_)) && !is_urgent => {
@@ -385,7 +385,7 @@ impl Service {
 
     /// Flushes the inodes that a core reported as dirty in one placement group. Pauses if some
     /// flush fails.
-    async fn flush_reported_inodes(&self, holding: &PgHolding) {
+    async fn flush_reported_inodes(&self, holding: &PgDirtyState) {
         let inodes: Vec<InodeId> = holding.dirty_inodes.clone();
         if self.flusher.flush_in_any_shard(inodes).await > 0 {
             tokio::time::sleep(PAUSE_AFTER_FAILURE).await;

@@ -5,7 +5,7 @@ use crate::base::StopSignal;
 use crate::service::Service;
 use ebb_dataplane_protocol::{NodeInfo, NodeState};
 use ebb_metaplane_protocol::FsResult;
-use ebb_metaplane_protocol::history::{Decision, History, SAMPLE_MS, Sample};
+use ebb_metaplane_protocol::history::{Decision, History, SAMPLE_INTERVAL_MS, Sample};
 use ebb_namespace::MachineCounts;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
@@ -30,11 +30,11 @@ impl Service {
             if let Ok(status) = Box::pin(self.status()).await {
                 let serves = |node: &&NodeInfo| {
                     node.state == NodeState::Active
-                        || node.state.drains()
-                            && !status.map.is_in_memory(node.id)
+                        || node.state.is_draining()
+                            && !status.map.is_memory_node(node.id)
                             && status.cut_off.iter().all(|outage| outage.node != node.id)
                 };
-                self.history().sample(Sample {
+                self.history().record_sample(Sample {
                     at_ms: now_ms(),
                     nodes: status.map.nodes.iter().filter(serves).count() as u32,
                     dirty_bytes: self.nodes.liveness.dirty_bytes(),
@@ -42,7 +42,7 @@ impl Service {
                     totals: status.totals,
                 });
             }
-            if stop.sleep(Duration::from_millis(SAMPLE_MS)).await {
+            if stop.sleep(Duration::from_millis(SAMPLE_INTERVAL_MS)).await {
                 return;
             }
         }
@@ -51,7 +51,7 @@ impl Service {
     /// Records in the cluster's history that the desired number of data nodes has changed.
     pub(crate) fn record_resize(&self, from: u32, to: u32, reason: &str, dry_run: bool) {
         let reason = reason.to_owned();
-        self.history().decide(Decision { at_ms: now_ms(), from, to, reason, dry_run });
+        self.history().record_decision(Decision { at_ms: now_ms(), from, to, reason, dry_run });
     }
 
     /// Returns the reason to record in the history when a fixed number of data nodes is set. The

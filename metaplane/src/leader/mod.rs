@@ -30,7 +30,7 @@ pub(crate) mod walks;
 
 use crate::base::StopSignal;
 use crate::service::Service;
-use ebb_metaplane_protocol::lease::LEASE;
+use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
 use futures::StreamExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -115,7 +115,9 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
         }
         // The sleep ends exactly when the previous leader's client leases expire, because clients
         // can't be served before that.
-        let left = lead.as_ref().and_then(|lead| LEASE.checked_sub(lead.elected_at.elapsed()));
+        let left = lead
+            .as_ref()
+            .and_then(|lead| CACHE_LEASE_DURATION.checked_sub(lead.elected_at.elapsed()));
         let pause =
             left.map_or(LEADERSHIP_POLL_INTERVAL, |left| left.min(LEADERSHIP_POLL_INTERVAL));
         tokio::select! {
@@ -218,7 +220,7 @@ impl Service {
     /// no leases.
     fn leases_have_ended(&self, since: Instant) -> bool {
         let sessions = self.voter.peek(|_, r| r.session_count());
-        matches!(sessions, Ok(Ok(0))) || since.elapsed() >= LEASE
+        matches!(sessions, Ok(Ok(0))) || since.elapsed() >= CACHE_LEASE_DURATION
     }
 
     /// Wakes each background loop for which applied commands have left work. One check covers many
@@ -232,9 +234,9 @@ impl Service {
             let Ok(Ok(left)) = self.voter.peek(|_, r| r.pending_work()) else { continue };
             let wakes = &self.wakes;
             for (left, wake) in [
-                (left.notices, &wakes.notices_pending),
+                (left.primary_notices, &wakes.notices_pending),
                 (left.pending_keys, &wakes.s3_key_work),
-                (left.moves, &wakes.tree_traversals),
+                (left.dir_renames, &wakes.tree_traversals),
                 (left.lingering, &wakes.open_leases),
                 (left.messages, &wakes.shard_messages),
             ] {

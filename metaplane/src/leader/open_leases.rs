@@ -6,7 +6,7 @@ use crate::base::{StopSignal, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::hash::HashSet;
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::lease::LEASE;
+use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_namespace::Reader;
 use std::time::Duration;
@@ -26,7 +26,7 @@ impl Service {
     pub(crate) fn count_unlinked_leased_files(&self) -> FsResult<u64> {
         Ok(self
             .voter
-            .peek(|_, r| r.lingering(None, UNLINKED_FILES_PER_PAGE))
+            .peek(|_, r| r.unlinked_leased_files(None, UNLINKED_FILES_PER_PAGE))
             .map_err(fs_error)??
             .len() as u64)
     }
@@ -34,9 +34,11 @@ impl Service {
     /// Waits until the files that were just unlinked are removed, or have handles. After twice the
     /// lease time, the remaining files count as open.
     async fn wait_for_unlinked_leased_files(&self) -> FsResult<()> {
-        let end = Instant::now() + 2 * LEASE;
+        let end = Instant::now() + 2 * CACHE_LEASE_DURATION;
         let read = || {
-            self.voter.peek(|_, r| r.lingering(None, UNLINKED_FILES_PER_PAGE)).map_err(fs_error)?
+            self.voter
+                .peek(|_, r| r.unlinked_leased_files(None, UNLINKED_FILES_PER_PAGE))
+                .map_err(fs_error)?
         };
         let first: HashSet<InodeId> = read()?.into_iter().collect();
         while Instant::now() < end && read()?.iter().any(|file| first.contains(file)) {
@@ -57,7 +59,7 @@ impl Service {
     ) -> FsResult<Vec<String>> {
         // Moving objects is delayed by one lease time. Most of these unlinked files were closed a
         // moment ago, and are removed within that time without a copy in S3.
-        let closed_by = Instant::now() + LEASE;
+        let closed_by = Instant::now() + CACHE_LEASE_DURATION;
         self.wait_for_unlinked_leased_files().await?;
         let found = self.voter.step(|_, r| r.unlinked_at_old_keys()).await;
         let mut left = found.map_err(fs_error)??;
@@ -69,7 +71,7 @@ impl Service {
                 let files: Vec<InodeId> =
                     left.keys().copied().take(OBJECTS_MOVED_PER_FLUSH_MAX).collect();
                 self.flusher.flush_batch(files, true).await;
-                move_at = Instant::now() + LEASE;
+                move_at = Instant::now() + CACHE_LEASE_DURATION;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
             let before = left.len();
@@ -88,7 +90,10 @@ impl Service {
     /// lease.
     pub(crate) fn readers_of_unlinked(&self, with_open_leases: bool) -> FsResult<Vec<SessionId>> {
         let read = self.voter.peek(|_, r| {
-            Ok((r.holders_of_unlinked()?, r.lingering(None, UNLINKED_FILES_PER_PAGE)?))
+            Ok((
+                r.sessions_with_unlinked_files()?,
+                r.unlinked_leased_files(None, UNLINKED_FILES_PER_PAGE)?,
+            ))
         });
         let read: FsResult<_> = read.map_err(fs_error)?;
         let (holders, lingering) = read?;
@@ -145,7 +150,7 @@ impl Service {
         while !stop.is_set() {
             let page = self
                 .voter
-                .peek(|_, r| r.lingering(after, UNLINKED_FILES_PER_PAGE))
+                .peek(|_, r| r.unlinked_leased_files(after, UNLINKED_FILES_PER_PAGE))
                 .map_err(fs_error)??;
             let Some(last) = page.last() else { break };
             after = Some(*last);
@@ -153,7 +158,7 @@ impl Service {
                 .without_open_leases_elsewhere(self.voter.leases().recall_open_leases(&page))
                 .await?;
             if !go.is_empty() {
-                self.submit(Command::Reap(go)).await?;
+                self.submit(Command::DeleteUnlinked(go)).await?;
             }
         }
         Ok(())

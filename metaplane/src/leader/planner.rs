@@ -39,7 +39,7 @@ impl Service {
         } else if status.desired_nodes == 0 && status.wake_nodes == 0 && !status.shutting_down {
             // The cluster is new: no number of data nodes was ever requested. It gets the number
             // from the configuration.
-            vec![AdminCall::SetDesired { nodes: self.config.nodes }]
+            vec![AdminCall::SetDesiredNodes { nodes: self.config.nodes }]
         } else {
             planner(&status)
         };

@@ -3,7 +3,7 @@
 
 use crate::base::{StopSignal, fs_error};
 use crate::service::Service;
-use ebb_metaplane_protocol::admin::SHUTDOWN_LEASE;
+use ebb_metaplane_protocol::admin::UNCONFIRMED_SHUTDOWN_TIMEOUT;
 use ebb_metaplane_protocol::{Command, FsResult};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -27,7 +27,10 @@ impl Service {
     async fn undo_abandoned_shutdown(&self) -> FsResult<()> {
         let asked = self.shutdown_lease.0.lock().await;
         let counts = self.voter.peek(|_, r| r.counts()).map_err(fs_error)??;
-        if counts.shutting_down && !counts.is_down && asked.elapsed() >= SHUTDOWN_LEASE {
+        if counts.shutting_down
+            && !counts.is_down
+            && asked.elapsed() >= UNCONFIRMED_SHUTDOWN_TIMEOUT
+        {
             self.cancel_shutdown().await?;
             tracing::warn!("`ebb down` has ended before its shutdown: the cluster works again");
         }

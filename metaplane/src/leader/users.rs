@@ -10,7 +10,7 @@ use ebb_dataplane_protocol::share::has_capacity;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
 use ebb_metaplane_protocol::{Command, FsError, FsResult, Request, SessionCall};
 use ebb_namespace::limits::SESSIONS_MAX;
-use ebb_namespace::{CrowdedInlineTable, FAR_BYTES, SessionRecords, quota_account};
+use ebb_namespace::{CrowdedInlineTable, QUOTA_OVERRUN_BYTES_MAX, SessionRecords, quota_account};
 use ebb_rpc::awake::Instant;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -32,8 +32,8 @@ impl Service {
         }
         let read = self.voter.peek(|_, r| {
             let over = sums.into_iter().filter_map(|(id, bytes)| {
-                let is_far =
-                    r.is_far_over(id, 0) || r.is_over_quota(id, bytes.saturating_sub(FAR_BYTES));
+                let is_far = r.is_far_over_quota(id, 0)
+                    || r.is_over_quota(id, bytes.saturating_sub(QUOTA_OVERRUN_BYTES_MAX));
                 (is_far || r.is_over_quota(id, bytes)).then_some((id, is_far))
             });
             over.collect::<HashMap<_, _>>()
@@ -67,7 +67,8 @@ impl Service {
     pub(crate) fn check_session_limit(&self, user: UserId) -> FsResult<()> {
         let read = self.voter.peek(|_, r| -> FsResult<bool> {
             let (size, used) = (SESSIONS_MAX as usize, r.session_count()? as usize);
-            let own = || r.holders().map(|all| all.iter().filter(|s| s.1.user == user).count());
+            let own =
+                || r.token_sessions().map(|all| all.iter().filter(|s| s.1.user == user).count());
             Ok(has_capacity(size, used, used) || has_capacity(size, used, own()?))
         });
         match read.map_err(fs_error)?? {
@@ -121,7 +122,7 @@ impl Service {
         if table.version == 0 {
             return Ok(());
         }
-        let sessions = self.voter.peek(|_, r| r.holders()).map_err(fs_error)??;
+        let sessions = self.voter.peek(|_, r| r.token_sessions()).map_err(fs_error)??;
         let mut records: HashMap<UserId, SessionRecords> = HashMap::new();
         for (_, holder, own) in &sessions {
             let sum = records.entry(holder.user).or_default();
@@ -178,7 +179,7 @@ mod tests {
         leases.lead(0, 1);
         let user_of = |n| if n == 1 { UserId(1) } else { UserId(2) };
         let sessions = Vec::from_iter((1..=41).map(|n| (SessionId(n), user_of(n))));
-        let watch = Watch { call: 1, ..Watch::default() };
+        let watch = Watch { call_number: 1, ..Watch::default() };
         let take = |session: SessionId| {
             leases.enforce_user_shares(&sessions);
             leases.watch(session, &watch);

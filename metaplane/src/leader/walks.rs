@@ -16,7 +16,7 @@ impl Service {
     /// inodes after a change of volumes, and of ended jobs.
     pub(crate) async fn run_tree_traversals(&self, stop: StopSignal) {
         let tick = self.config.timings.tick() * 4;
-        *self.stall_time_added_to_job_holds.lock().await = awake::stalled();
+        *self.stall_time_added_to_job_holds.lock().await = awake::total_stall_time();
         while !stop.wait(&self.wakes.tree_traversals, tick).await {
             if let Err(e) = self.advance_tree_traversals(&stop).await {
                 tracing::debug!(error = %e, "a walk over many files failed; retrying");
@@ -25,22 +25,26 @@ impl Service {
     }
 
     async fn advance_tree_traversals(&self, stop: &StopSignal) -> FsResult<()> {
-        while !stop.is_set() && self.voter.peek(|_, r| r.pending_moves()).map_err(fs_error)?? > 0 {
+        while !stop.is_set()
+            && self.voter.peek(|_, r| r.pending_dir_renames()).map_err(fs_error)?? > 0
+        {
             self.voter
-                .submit(Command::MoveStep(ENTRIES_PER_TRAVERSAL_STEP))
+                .submit(Command::ContinueDirRenames(ENTRIES_PER_TRAVERSAL_STEP))
                 .await
                 .map_err(fs_error)?;
         }
-        while !stop.is_set() && self.voter.peek(|_, r| r.is_stamping()).map_err(fs_error)?? {
-            self.submit_internal(Command::Stamp(ENTRIES_PER_TRAVERSAL_STEP)).await?;
+        while !stop.is_set()
+            && self.voter.peek(|_, r| r.is_volume_pass_running()).map_err(fs_error)??
+        {
+            self.submit_internal(Command::UpdateVolumeIds(ENTRIES_PER_TRAVERSAL_STEP)).await?;
         }
         while !stop.is_set() {
             let at = now();
             self.extend_job_holds_by_stall_time().await?;
-            if !self.voter.peek(|_, r| r.has_job_steps(at)).map_err(fs_error)?? {
+            if !self.voter.peek(|_, r| r.has_jobs_to_clean_up(at)).map_err(fs_error)?? {
                 break;
             }
-            self.submit_internal(Command::JobStep(ENTRIES_PER_TRAVERSAL_STEP)).await?;
+            self.submit_internal(Command::CleanUpJobs(ENTRIES_PER_TRAVERSAL_STEP)).await?;
         }
         Ok(())
     }
@@ -50,7 +54,7 @@ impl Service {
     /// during a stall, when no client can renew it.
     pub(crate) async fn extend_job_holds_by_stall_time(&self) -> FsResult<()> {
         let mut added = self.stall_time_added_to_job_holds.lock().await;
-        let stalled = awake::stalled();
+        let stalled = awake::total_stall_time();
         let ms = stalled.saturating_sub(*added).as_millis() as u64;
         if ms > 0 && self.voter.peek(|_, r| r.counts()).map_err(fs_error)??.jobs.jobs > 0 {
             self.submit_internal(Command::ExtendHolds(ms)).await?;

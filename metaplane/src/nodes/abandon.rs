@@ -10,7 +10,7 @@ use super::Nodes;
 use crate::base::{StopSignal, again, fs_error};
 use ebb_dataplane_protocol::{InodeId, NodeId};
 use ebb_metaplane_protocol::admin::{AbandonReport, StrandedFile};
-use ebb_metaplane_protocol::job::CUT_OFF_WAIT_MS;
+use ebb_metaplane_protocol::job::UNREACHABLE_NODE_WAIT_MS;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_rpc::awake::Instant;
@@ -46,11 +46,14 @@ impl Nodes {
         &self,
         rounds: &mut BTreeMap<NodeId, Instant>,
     ) -> FsResult<()> {
-        let (map, wait) = (self.map()?, Duration::from_millis(CUT_OFF_WAIT_MS));
+        let (map, wait) = (self.map()?, Duration::from_millis(UNREACHABLE_NODE_WAIT_MS));
         rounds.retain(|_, at| at.elapsed() < wait);
         for node in map.nodes.iter().map(|n| n.id) {
             let Some((since, _)) = self.lease_expiry_of(node).await? else { continue };
-            if since < wait || rounds.contains_key(&node) || map.only_on(node).next().is_none() {
+            if since < wait
+                || rounds.contains_key(&node)
+                || map.groups_only_on(node).next().is_none()
+            {
                 continue;
             }
             self.give_up_jobs_on(node).await?;
@@ -85,7 +88,12 @@ impl Nodes {
             read.await.map_err(fs_error)?;
             if !inodes.is_empty() {
                 files += inodes.len();
-                self.submit_internal(Command::AbandonInodes { node, cut_off, inodes }).await?;
+                self.submit_internal(Command::AbandonInodes {
+                    node,
+                    applied_count_at_lease_end: cut_off,
+                    inodes,
+                })
+                .await?;
             }
         }
         if files > 0 {
@@ -118,7 +126,15 @@ impl Nodes {
         let mut report = AbandonReport::default();
         for (shard, cut_off) in self.shard_sequences_at_expiry(node).await? {
             match self
-                .ask_shard(shard, ShardCall::Abandon { node, cut_off, map: map.version, yes })
+                .ask_shard(
+                    shard,
+                    ShardCall::Abandon {
+                        node,
+                        applied_count_at_lease_end: cut_off,
+                        map: map.version,
+                        yes,
+                    },
+                )
                 .await?
             {
                 ShardReply::Abandoned(theirs) => report.add(theirs),
@@ -132,7 +148,10 @@ impl Nodes {
         if !bar.is_in_force() {
             return Err(again("the leader is changing"));
         }
-        if let Err(e) = self.submit_internal(Command::RemoveNode { node, cut_off }).await {
+        if let Err(e) = self
+            .submit_internal(Command::RemoveNode { node, applied_count_at_lease_end: cut_off })
+            .await
+        {
             if !matches!(e, FsError::Invalid(_)) {
                 bar.keep_for_this_leadership();
             }
@@ -163,7 +182,12 @@ impl Nodes {
             let inodes: Vec<InodeId> = held.into_iter().collect();
             for batch in inodes.chunks(INODES_PER_COMMAND) {
                 let inodes = batch.to_vec();
-                self.submit_internal(Command::AbandonInodes { node, cut_off, inodes }).await?;
+                self.submit_internal(Command::AbandonInodes {
+                    node,
+                    applied_count_at_lease_end: cut_off,
+                    inodes,
+                })
+                .await?;
             }
             held = self.inodes_only_on(node, cut_off)?;
             if !held.is_empty() {
@@ -193,8 +217,8 @@ impl Nodes {
     fn inodes_only_on(&self, node: NodeId, cut_off: u64) -> FsResult<BTreeSet<InodeId>> {
         let found = self.voter.peek(|_, r| -> FsResult<_> {
             let mut found = BTreeSet::new();
-            for (pg, _) in r.map()?.only_on(node) {
-                found.extend(r.held_in(pg, cut_off, None, usize::MAX)?);
+            for (pg, _) in r.map()?.groups_only_on(node) {
+                found.extend(r.dirty_inodes_at_risk(pg, cut_off, None, usize::MAX)?);
             }
             Ok(found)
         });
@@ -204,7 +228,7 @@ impl Nodes {
     fn build_loss_report(&self, held: &BTreeSet<InodeId>) -> FsResult<AbandonReport> {
         let mut report = AbandonReport::default();
         for inode in held {
-            let found = self.voter.peek(|_, r| r.given_up(*inode)).map_err(fs_error)??;
+            let found = self.voter.peek(|_, r| r.preview_abandon(*inode)).map_err(fs_error)??;
             let Some(file) = found else { continue };
             match file.stored.filter(|_| file.named) {
                 Some(_) => report.reverted += 1,

@@ -184,7 +184,7 @@ pub(crate) fn primaries_of_file(
         return found;
     }
     let mut seen = 0;
-    for stripe in 0..StripeIndex::count_for(limit) {
+    for stripe in 0..StripeIndex::count_for_bytes(limit) {
         found.extend(primary_of_stripe(map, inode, StripeIndex(stripe)));
         seen += 1;
         // After this many stripes, nearly every placement group has occurred. So the loop stops and

@@ -16,7 +16,7 @@ use ebb_dataplane_protocol::replica::{MembershipRequest, MembershipRequests};
 use ebb_dataplane_protocol::{
     ClusterMap, CoreRef, MapVersion, NodeId, NodeInfo, NodeState, PgEntry, PgId,
 };
-use ebb_metaplane_protocol::placement::{members_of, spread};
+use ebb_metaplane_protocol::placement::{assign_unreplicated_groups, members_of};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of new placement group members that receive their copy at the same time, in the
@@ -154,7 +154,7 @@ impl PlanInput<'_> {
             n.state == NodeState::Active && !self.lease_expired_nodes.contains(&n.id)
         };
         let eligible = Vec::from_iter(self.map.nodes.iter().filter(is_eligible));
-        let spread = spread(self.map, &eligible);
+        let spread = assign_unreplicated_groups(self.map, &eligible);
         let target = |pg: PgId, entry: &PgEntry| {
             if let Some(manual_targets) = self.manual_targets.get(&pg) {
                 return Some(manual_targets.clone());
@@ -171,7 +171,7 @@ impl PlanInput<'_> {
             // process will be restarted.
             let leaves = self.map.node(entry.primary().map_or(NodeId(0), |p| p.node));
             let leaves =
-                leaves.is_some_and(|n| n.state.drains()) && !self.has_no_live_member(entry);
+                leaves.is_some_and(|n| n.state.is_draining()) && !self.has_no_live_member(entry);
             if want.is_empty() { leaves } else { self.wants_nodes }.then_some(want)
         };
         let differs = |(pg, entry): (PgId, &PgEntry)| {

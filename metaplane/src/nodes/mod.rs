@@ -28,7 +28,7 @@ pub(crate) mod windows;
 
 use crate::base::{Base, again};
 use cores::CoreConnections;
-use ebb_dataplane_protocol::control::{Control, ControlReply, PgHolding};
+use ebb_dataplane_protocol::control::{Control, ControlReply, PgDirtyState};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, PgId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_rpc::Identity;
@@ -102,7 +102,7 @@ impl Nodes {
         map: &ClusterMap,
         core: CoreRef,
         pg: PgId,
-    ) -> FsResult<PgHolding> {
+    ) -> FsResult<PgDirtyState> {
         let reply = self.cores.call(map, core, &Control::PgStatus(pg), CORE_CALL_TIMEOUT).await;
         match reply.map_err(|e| again(&e.to_string()))? {
             ControlReply::Pg(holding) => Ok(holding),

@@ -11,9 +11,9 @@ use super::cores;
 use super::seal;
 use super::seal::FileToSeal;
 use crate::base::{StopSignal, fs_error};
-use ebb_dataplane_protocol::control::{BATCH_MAX, Control, FlushDone};
+use ebb_dataplane_protocol::control::{Control, FlushDone, INODES_PER_REQUEST_MAX};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, InlineData, InodeId, MapVersion, SignedGrant};
-use ebb_metaplane_protocol::flush::{Notice, SealedInode};
+use ebb_metaplane_protocol::flush::{PrimaryNotice, SealedInode};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_voter::random;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -74,7 +74,7 @@ impl NoticePayload {
     fn items_max(&self) -> usize {
         match self {
             Self::Layouts(_) => LAYOUTS_PER_MESSAGE_MAX,
-            _ => BATCH_MAX / 4,
+            _ => INODES_PER_REQUEST_MAX / 4,
         }
     }
 
@@ -99,13 +99,13 @@ impl NoticePayload {
     }
 }
 
-fn inode_and_alloc_limit(notice: &Notice) -> (InodeId, u64) {
+fn inode_and_alloc_limit(notice: &PrimaryNotice) -> (InodeId, u64) {
     match notice {
-        Notice::FlushDone { inode, alloc_limit, .. }
-        | Notice::FlushAborted { inode, alloc_limit, .. }
-        | Notice::ApplyLayout { inode, alloc_limit, .. }
-        | Notice::Drop { inode, alloc_limit }
-        | Notice::Fence { inode, alloc_limit, .. } => (*inode, *alloc_limit),
+        PrimaryNotice::FlushDone { inode, alloc_limit, .. }
+        | PrimaryNotice::FlushAborted { inode, alloc_limit, .. }
+        | PrimaryNotice::ApplyLayout { inode, alloc_limit, .. }
+        | PrimaryNotice::Drop { inode, alloc_limit }
+        | PrimaryNotice::Fence { inode, alloc_limit, .. } => (*inode, *alloc_limit),
     }
 }
 
@@ -148,8 +148,10 @@ impl Nodes {
             if stop.is_set() {
                 return Ok(false);
             }
-            let page =
-                self.voter.peek(|_, r| r.notices(after, NOTICES_PER_PAGE)).map_err(fs_error)??;
+            let page = self
+                .voter
+                .peek(|_, r| r.queued_primary_notices(after, NOTICES_PER_PAGE))
+                .map_err(fs_error)??;
             let Some((last, _)) = page.last() else { break };
             after = *last;
             let n = page.len();
@@ -171,7 +173,7 @@ impl Nodes {
     /// ids of the notices that all those primaries acknowledged.
     async fn deliver_notice_page(
         &self,
-        page: Vec<(u64, Notice)>,
+        page: Vec<(u64, PrimaryNotice)>,
         silent: &mut HashSet<CoreRef>,
     ) -> FsResult<Vec<u64>> {
         let map = self.map()?;
@@ -181,7 +183,7 @@ impl Nodes {
         let mut ids = Vec::with_capacity(page.len());
         for (id, notice) in page {
             ids.push(id);
-            if let Notice::Fence { inode, generation, alloc_limit } = notice {
+            if let PrimaryNotice::Fence { inode, generation, alloc_limit } = notice {
                 fences.push((id, FileToSeal { inode, generation, alloc_limit }));
                 continue;
             }
@@ -227,9 +229,9 @@ impl Nodes {
         Ok(ids.into_iter().filter(|id| !missed.contains(id)).collect())
     }
 
-    fn payload_of_notice(&self, notice: &Notice) -> FsResult<Option<NoticePayload>> {
+    fn payload_of_notice(&self, notice: &PrimaryNotice) -> FsResult<Option<NoticePayload>> {
         Ok(Some(match notice {
-            Notice::FlushDone {
+            PrimaryNotice::FlushDone {
                 inode,
                 generation,
                 content,
@@ -245,10 +247,10 @@ impl Nodes {
                 valid_bytes: *valid_bytes,
                 old_valid_bytes: *old_valid_bytes,
             }]),
-            Notice::FlushAborted { inode, generation, .. } => {
+            PrimaryNotice::FlushAborted { inode, generation, .. } => {
                 NoticePayload::Aborted(vec![(*inode, *generation)])
             }
-            Notice::ApplyLayout { inode, .. } => {
+            PrimaryNotice::ApplyLayout { inode, .. } => {
                 match self.voter.peek(|_, r| r.control_grant(*inode)).map_err(fs_error)? {
                     Ok(grant) => NoticePayload::Layouts(vec![SignedGrant::sign(&grant, &self.key)]),
                     // The inode was deleted, so its layout needn't be sent. A later `Drop` notice
@@ -257,8 +259,8 @@ impl Nodes {
                     Err(e) => return Err(e),
                 }
             }
-            Notice::Drop { inode, .. } => NoticePayload::Drop(vec![*inode]),
-            Notice::Fence { .. } => return Ok(None),
+            PrimaryNotice::Drop { inode, .. } => NoticePayload::Drop(vec![*inode]),
+            PrimaryNotice::Fence { .. } => return Ok(None),
         }))
     }
 

@@ -16,7 +16,7 @@ use super::liveness::LeaseRenewalBlock;
 use crate::base::{again, count, fs_error};
 use ebb_dataplane_protocol::control::Control;
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, NodeId, PgEntry, PgEpoch, PgId};
-use ebb_metaplane_protocol::admin::CutOff;
+use ebb_metaplane_protocol::admin::UnreachableNode;
 use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use std::collections::BTreeMap;
@@ -93,7 +93,7 @@ impl Nodes {
         }
         let mut held = Vec::new();
         for (shard, groups) in by_shard {
-            match self.ask_shard(shard, ShardCall::Held(groups)).await? {
+            match self.ask_shard(shard, ShardCall::GroupsAwaitingLostMember(groups)).await? {
                 ShardReply::Groups(theirs) => held.extend(theirs),
                 other => return unexpected(&other),
             }
@@ -148,7 +148,12 @@ impl Nodes {
             return Err(again("the leader is changing"));
         }
         let members = to.to_vec();
-        let command = Command::ReplaceMember { pg, from: group.epoch, members, cut_off };
+        let command = Command::ReplaceMember {
+            pg,
+            from: group.epoch,
+            members,
+            applied_count_at_lease_end: cut_off,
+        };
         match self.submit(command).await {
             Ok(CommandReply::Refused(why)) => Err(FsError::Invalid(why)),
             Ok(_) => {
@@ -201,7 +206,10 @@ impl Nodes {
 
     /// Returns the data nodes whose leases have ended, each with the placement groups that must
     /// wait for the node because it may have their only copy.
-    pub(crate) async fn nodes_with_expired_lease(&self, map: &ClusterMap) -> FsResult<Vec<CutOff>> {
+    pub(crate) async fn nodes_with_expired_lease(
+        &self,
+        map: &ClusterMap,
+    ) -> FsResult<Vec<UnreachableNode>> {
         let mut found = Vec::new();
         let mut cut_off_nodes = BTreeMap::new();
         for node in map.nodes.iter().map(|n| n.id) {
@@ -232,7 +240,7 @@ impl Nodes {
             // waiting. That is safe, because `replace_lost_members` asks again before it acts.
             waiting.extend(self.pgs_dirty_in_other_shards(&others).await.unwrap_or_default());
             waiting.sort_unstable();
-            found.push(CutOff { node, since_ms: since.as_millis() as u64, waiting });
+            found.push(UnreachableNode { node, since_ms: since.as_millis() as u64, waiting });
         }
         Ok(found)
     }

@@ -30,7 +30,7 @@ impl Nodes {
         if !bar.is_in_force() {
             return Err(again("the leader is changing"));
         }
-        let command = Command::TakeOver { pg, from: group.epoch, to, keep_old: false };
+        let command = Command::TakeOver { pg, from: group.epoch, to, keeps_old_primary: false };
         match self.submit(command).await {
             Ok(CommandReply::Refused(why)) => Err(FsError::Invalid(why)),
             Ok(_) => {
@@ -77,7 +77,10 @@ impl Nodes {
         let done = match frozen.await {
             Err(e) => Err(e),
             Ok(()) => {
-                match self.submit(Command::TakeOver { pg, from, to, keep_old: true }).await? {
+                match self
+                    .submit(Command::TakeOver { pg, from, to, keeps_old_primary: true })
+                    .await?
+                {
                     CommandReply::Refused(why) => Err(FsError::Invalid(why)),
                     _ => Ok(()),
                 }
@@ -92,7 +95,7 @@ impl Nodes {
             }
             // The hand-over failed. A new epoch with the same members lets the primary accept
             // writes again.
-            self.submit_internal(Command::Stay { pg, from }).await?;
+            self.submit_internal(Command::CancelPgMove { pg, from }).await?;
             return Err(e);
         }
         count(&self.counts.hand_overs);

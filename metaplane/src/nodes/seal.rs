@@ -8,7 +8,7 @@
 use super::Nodes;
 use super::cores::{self, CoreError};
 use crate::base::fs_error;
-use ebb_dataplane_protocol::control::{BATCH_MAX, Control, ControlReply, SealItem};
+use ebb_dataplane_protocol::control::{Control, ControlReply, INODES_PER_REQUEST_MAX, SealItem};
 use ebb_dataplane_protocol::{ByteRange, CoreRef, Generation, InodeId};
 use ebb_metaplane_protocol::FsResult;
 use std::collections::{BTreeMap, HashMap};
@@ -62,7 +62,7 @@ impl Nodes {
         let map = &map;
         let calls = by_core.into_iter().flat_map(|(core, items)| {
             items
-                .chunks(BATCH_MAX)
+                .chunks(INODES_PER_REQUEST_MAX)
                 .map(<[SealItem]>::to_vec)
                 .map(|batch| async move {
                     let request = Control::Seal(map.version, batch.clone());
@@ -86,7 +86,7 @@ impl Nodes {
                         match (items.get(&seal.inode), entry) {
                             (Some(i), Ok(sealed)) if i.generation == seal.generation => {
                                 sealed.dirty_ranges.extend_from_slice(&i.extents);
-                                sealed.high_water = sealed.high_water.max(i.high_water);
+                                sealed.high_water = sealed.high_water.max(i.written_end_offset);
                             }
                             (_, entry @ Ok(_)) => {
                                 *entry = Err("a core's reply lacks the inode".into());

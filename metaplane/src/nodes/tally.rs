@@ -3,7 +3,7 @@
 //! The sum is in memory, and begins at zero with each leadership. If a process is older than the
 //! leadership, its first report adds nothing: it is the baseline for later reports.
 
-use ebb_metaplane_protocol::admin::Totals;
+use ebb_metaplane_protocol::admin::RequestTotals;
 use ebb_rpc::awake::Instant;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -23,10 +23,10 @@ pub(crate) enum ReportingProcess {
 
 #[derive(Debug, Default)]
 struct ClusterCountersState {
-    sum: Totals,
+    sum: RequestTotals,
     /// The values that this process's own counters had when they were last added to the sum.
-    own_last_counted: Totals,
-    last_counted_by_process: HashMap<ReportingProcess, (Totals, Instant)>,
+    own_last_counted: RequestTotals,
+    last_counted_by_process: HashMap<ReportingProcess, (RequestTotals, Instant)>,
 }
 
 #[derive(Debug, Default)]
@@ -34,7 +34,7 @@ pub(crate) struct ClusterCounters(Mutex<ClusterCountersState>);
 
 /// Adds to `sum` how much a process's counters have grown from `counted` to `now`, and updates
 /// `counted`. An outdated report adds nothing.
-fn add_growth(sum: &mut Totals, counted: &mut Totals, now: Totals) {
+fn add_growth(sum: &mut RequestTotals, counted: &mut RequestTotals, now: RequestTotals) {
     *sum = sum.zip(now.zip(*counted, u64::saturating_sub), u64::saturating_add);
     *counted = counted.zip(now, u64::max);
 }
@@ -47,13 +47,13 @@ impl ClusterCounters {
     /// Resets the cluster-wide sum of counters to zero. Called when a new leadership begins.
     pub(crate) fn clear(&self) {
         let mut state = self.state();
-        state.sum = Totals::default();
+        state.sum = RequestTotals::default();
         state.last_counted_by_process.clear();
     }
 
     /// Adds the growth of a process's counters to the cluster-wide sum. The first report of a
     /// process only sets its baseline, so a process that has just started should report zeros.
-    pub(crate) fn report(&self, source: ReportingProcess, now: Totals) {
+    pub(crate) fn report(&self, source: ReportingProcess, now: RequestTotals) {
         let ClusterCountersState { sum, last_counted_by_process: counted, .. } = &mut *self.state();
         if !counted.contains_key(&source) {
             counted.retain(|_, (_, at)| at.elapsed() < SILENT_PROCESS_RETENTION);
@@ -65,7 +65,7 @@ impl ClusterCounters {
 
     /// Returns the cluster-wide sum of counters, after adding the growth of this process's own
     /// counters.
-    pub(crate) fn sum(&self, own_now: Totals) -> Totals {
+    pub(crate) fn sum(&self, own_now: RequestTotals) -> RequestTotals {
         let ClusterCountersState { sum, own_last_counted: own, .. } = &mut *self.state();
         add_growth(sum, own, own_now);
         *sum
@@ -79,7 +79,7 @@ mod tests {
     #[test]
     fn each_request_counts_once_through_restarts_late_reports_and_a_new_leadership() {
         let tally = ClusterCounters::default();
-        let hits = |hits| Totals { hits, ..Totals::default() };
+        let hits = |hits| RequestTotals { hits, ..RequestTotals::default() };
         let after = |boot, reports: &[u64], own| {
             reports.iter().for_each(|n| tally.report(ReportingProcess::Node(boot), hits(*n)));
             tally.sum(hits(own)).hits

@@ -11,7 +11,9 @@
 use super::Nodes;
 use super::cores;
 use crate::base::{again, fs_error};
-use ebb_dataplane_protocol::control::{Control, ControlReply, WINDOW_PAGE, WindowEntry};
+use ebb_dataplane_protocol::control::{
+    Control, ControlReply, DEDUP_ENTRIES_PER_PAGE_MAX, DedupEntry,
+};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, PgEntry, PgEpoch, PgId, Sequence, SessionId};
 use ebb_metaplane_protocol::{Command, FsResult};
 use std::time::Duration;
@@ -37,15 +39,15 @@ impl Nodes {
                 Some(donor) => self.fetch_session_windows(map, donor, pg, group, after).await?,
                 None => self
                     .voter
-                    .peek(|_, r| r.saved_windows(pg, after, WINDOW_PAGE))
+                    .peek(|_, r| r.saved_dedup_entries(pg, after, DEDUP_ENTRIES_PER_PAGE_MAX))
                     .map_err(fs_error)??,
             };
             let Some(last) = page.last() else { return Ok(()) };
             after = Some((last.session, last.sequence));
-            let ended = page.len() < WINDOW_PAGE;
+            let ended = page.len() < DEDUP_ENTRIES_PER_PAGE_MAX;
             if to.is_empty() {
                 let from = group.epoch;
-                let keep = Command::KeepWindows { pg, from, entries: page.clone() };
+                let keep = Command::SaveDedupWindows { pg, from, entries: page.clone() };
                 // A refusal becomes `Again`, so that the caller retries. `Invalid` would mean that
                 // the placement group can't move to its target at all.
                 self.submit_internal(keep).await.map_err(|e| again(&e.to_string()))?;
@@ -71,7 +73,7 @@ impl Nodes {
         pg: PgId,
         group: &PgEntry,
         after: Option<(SessionId, Sequence)>,
-    ) -> FsResult<Vec<WindowEntry>> {
+    ) -> FsResult<Vec<DedupEntry>> {
         let ask = Control::Windows(pg, group.epoch, after);
         let reply = self.cores.call(map, donor, &ask, WINDOW_TRANSFER_CALL_TIMEOUT).await;
         match reply.map_err(|e| again(&e.to_string()))? {

@@ -9,9 +9,9 @@ use crate::service::{Call, Service};
 use ebb_dataplane_protocol::token::{Caveat, Claims};
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::admin::FlushReport;
-use ebb_metaplane_protocol::batch::{CHANGES_MAX, WANTED_MAX};
+use ebb_metaplane_protocol::batch::{CHANGES_PER_BATCH_MAX, WANTED_DIRS_MAX};
 use ebb_metaplane_protocol::op::Name;
-use ebb_metaplane_protocol::rights::{Holder, JOBS_PATH, Need, Rights, read_only};
+use ebb_metaplane_protocol::rights::{Holder, JOBS_PATH, RequiredRight, Rights, read_only};
 use ebb_metaplane_protocol::user_table::{Change, Right, UserTable, is_within};
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, FsResult, Op, Query, QueryReply, Request, Response, SessionCall,
@@ -51,27 +51,27 @@ impl Caller {
     fn may_use_session_of(&self, opener: &Holder) -> bool {
         let is_same_token =
             opener.principal == self.holder.principal && opener.until <= self.holder.until;
-        is_same_token && !self.user_table.has_lost(opener)
+        is_same_token && !self.user_table.has_lost_right_since(opener)
     }
 
-    fn check(&self, r: Reader<'_>, session: SessionId, need: Need) -> FsResult<()> {
+    fn check(&self, r: Reader<'_>, session: SessionId, need: RequiredRight) -> FsResult<()> {
         let rights = &self.rights;
         match need {
             _ if rights.is_operator() => Ok(()),
-            Need::Inode(inode, right) => rights.check(r.volume_of_inode(inode)?, right),
-            Need::Handle(handle, right) => {
+            RequiredRight::Inode(inode, right) => rights.check(r.volume_of_inode(inode)?, right),
+            RequiredRight::Handle(handle, right) => {
                 rights.check(r.volume_of_handle(session, handle)?, right)
             }
-            Need::Job(job) => match rights.right_in(r.volume_of_job(job)?) {
+            RequiredRight::Job(job) => match rights.right_in(r.volume_of_job(job)?) {
                 Some(Right::Write) => Ok(()),
                 Some(Right::Read) => Err(read_only()),
                 None => Err(FsError::NoJob(job)),
             },
-            Need::NewJob if rights.jobs == Some(Right::Write) => Ok(()),
-            Need::NewJob => Err(FsError::Denied(format!(
+            RequiredRight::NewJob if rights.jobs == Some(Right::Write) => Ok(()),
+            RequiredRight::NewJob => Err(FsError::Denied(format!(
                 "a job needs a token that may write, for all volumes or for /{JOBS_PATH}"
             ))),
-            Need::Operator(what) => Err(FsError::Denied(format!(
+            RequiredRight::Operator(what) => Err(FsError::Denied(format!(
                 "{what} is for operators, who have the cluster key or an admin's token"
             ))),
         }
@@ -136,7 +136,7 @@ impl Service {
                 };
                 caller.is_query_checked = r.holder_of(*session)?.is_some_and(is_own)
                     && query
-                        .needs()
+                        .required_rights()
                         .into_iter()
                         .all(|need| caller.check(r, *session, need).is_ok());
             }
@@ -215,7 +215,7 @@ impl Service {
         &self,
         caller: &Caller,
         session: SessionId,
-        needs: impl IntoIterator<Item = Need>,
+        needs: impl IntoIterator<Item = RequiredRight>,
     ) -> FsResult<()> {
         let read = self.voter.peek(|_, r| {
             needs.into_iter().enumerate().try_for_each(|(i, need)| {
@@ -234,15 +234,15 @@ impl Service {
     /// Checks that the caller's token allows an operation, and that the user is within the limits
     /// for handles, locks and dirty data (R122, R123).
     fn check_op(&self, caller: &Caller, session: SessionId, op: &Op) -> FsResult<()> {
-        let needs = op.needs();
+        let needs = op.required_rights();
         self.check_all_rights(caller, session, needs.iter().copied())?;
         self.users.check_handle_and_lock_limits(caller.rights.user, op)?;
         if !op.grants_write() || !self.users.is_any_over_quota() {
             return Ok(());
         }
         let volume = self.voter.peek(|_, r| match needs.first() {
-            Some(Need::Inode(inode, _)) => r.volume_of_inode(*inode),
-            Some(Need::Handle(handle, _)) => r.volume_of_handle(session, *handle),
+            Some(RequiredRight::Inode(inode, _)) => r.volume_of_inode(*inode),
+            Some(RequiredRight::Handle(handle, _)) => r.volume_of_handle(session, *handle),
             _ => Ok(VolumeId::NONE),
         });
         self.users.check_dirty_data_quota(volume.map_err(fs_error)??)
@@ -269,17 +269,21 @@ impl Service {
             }
         }
         if let Request::Mutate { session, op: Op::Batch(batch), .. } = &mut request {
-            let needs = |dir: &InodeId| [Need::Inode(*dir, Right::Write)];
-            batch.wanted.dirs.truncate(WANTED_MAX);
+            let needs = |dir: &InodeId| [RequiredRight::Inode(*dir, Right::Write)];
+            batch.wanted_delegations.dirs.truncate(WANTED_DIRS_MAX);
             batch
-                .wanted
+                .wanted_delegations
                 .dirs
                 .retain(|dir| self.check_all_rights(caller, *session, needs(dir)).is_ok());
-            if batch.is_late_in(*session) {
+            if batch.is_from_earlier_session(*session) {
                 // The batch was queued in an earlier session, and the user may have lost a right
                 // since (R118). A change in a directory that the user may no longer write gets the
                 // root directory as its target, which makes the state machine drop that change.
-                for dir in batch.changes.iter_mut().take(CHANGES_MAX).map(|change| &mut change.dir)
+                for dir in batch
+                    .changes
+                    .iter_mut()
+                    .take(CHANGES_PER_BATCH_MAX)
+                    .map(|change| &mut change.dir)
                 {
                     let is_new = self.voter.peek(|_, r| r.attr(*dir) == Err(FsError::Stale));
                     if !is_new.unwrap_or(false)
@@ -325,20 +329,24 @@ impl Service {
         query: Query,
     ) -> FsResult<QueryReply> {
         if !caller.is_query_checked {
-            self.check_all_rights(caller, session, query.needs())?;
+            self.check_all_rights(caller, session, query.required_rights())?;
         }
         let rights = &caller.rights;
         let may_read = |volume: VolumeId| rights.right_in(volume).is_some();
         match query {
             Query::Rights(None) => Ok(QueryReply::Rights(Rights::clone(rights))),
-            Query::Resolve { path } if rights.everywhere.is_none() => {
+            Query::Resolve { path } if rights.right_everywhere.is_none() => {
                 let top = self.volume_root_depth(rights, &path)?;
                 let mut attr = self.resolve(NO_SESSION, InodeId::ROOT, &path[..top]).await?;
                 if path.len() > top {
                     attr = self.resolve(session, attr.inode, &path[top..]).await?;
                 }
-                self.check_all_rights(caller, session, [Need::Inode(attr.inode, Right::Read)])
-                    .map_err(|e| if e == FsError::Stale { FsError::NotFound } else { e })?;
+                self.check_all_rights(
+                    caller,
+                    session,
+                    [RequiredRight::Inode(attr.inode, Right::Read)],
+                )
+                .map_err(|e| if e == FsError::Stale { FsError::NotFound } else { e })?;
                 Ok(QueryReply::Attr(attr))
             }
             Query::Fetch(inode, ahead) => {
@@ -350,7 +358,7 @@ impl Service {
                     self.check_all_rights(
                         caller,
                         session,
-                        [Need::Inode(parent.inode, Right::Read)],
+                        [RequiredRight::Inode(parent.inode, Right::Read)],
                     )?;
                     Ok(QueryReply::Attr(parent))
                 }
@@ -400,7 +408,7 @@ impl Service {
             // that it granted would outlive the token.
             AdminCall::Change(change)
                 if !caller.is_restricted_to_volumes
-                    && caller.user_table.is_owners_to_make(rights, change) => {}
+                    && caller.user_table.may_owner_make_change(rights, change) => {}
             AdminCall::Change(Change::Share { .. }) => {
                 let why = "only operators take a right away. The owner gives one, with a token that has no --volume and no --read-only";
                 return Err(FsError::Denied(why.into()));
@@ -408,7 +416,7 @@ impl Service {
             AdminCall::Volumes => {
                 return self.volume_statuses(Some(rights)).await.map(AdminReply::Volumes);
             }
-            _ => self.check_all_rights(caller, NO_SESSION, call.needs())?,
+            _ => self.check_all_rights(caller, NO_SESSION, call.required_rights())?,
         }
         if let AdminCall::Store { .. } = call {
             // `Store` takes no permit for long admin calls, because each close in a write-through
@@ -433,7 +441,7 @@ impl Service {
                 tokio::spawn(async move { (service.warm(inode).await, permit).0 });
                 Ok(AdminReply::Done)
             }
-            AdminCall::Usage { since, user } if rights.everywhere.is_none() => {
+            AdminCall::Usage { since, user } if rights.right_everywhere.is_none() => {
                 let own = self.user_table()?.user_of(rights.user).map(|own| own.name.clone());
                 if user.is_some() && user != own {
                     return Err(FsError::Denied("a user sees only their own bill".into()));

@@ -8,14 +8,14 @@ use crate::nodes::cores;
 use crate::service::Service;
 use crate::service::shutdown::ShutdownProgress;
 use ebb_dataplane_protocol::auth::Role;
-use ebb_dataplane_protocol::control::{BATCH_MAX, Control};
+use ebb_dataplane_protocol::control::{Control, INODES_PER_REQUEST_MAX};
 use ebb_dataplane_protocol::{
     ByteRange, CoreRef, InodeId, NodeId, NodeState, STRIPE_BYTES, SignedGrant, StripeIndex,
 };
-use ebb_metaplane_protocol::admin::{FlushReport, Sizing};
+use ebb_metaplane_protocol::admin::{FlushReport, SizingLimits};
 use ebb_metaplane_protocol::check;
-use ebb_metaplane_protocol::dump::RECORDS_MAX;
-use ebb_metaplane_protocol::lease::LEASE;
+use ebb_metaplane_protocol::dump::RECORDS_PER_PAGE_MAX;
+use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
 use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, Command, FileKind, FsError, FsResult};
 use ebb_namespace::FlushStage;
@@ -91,22 +91,22 @@ impl Service {
             AdminCall::Status => Ok(AdminReply::Status(Box::new(self.status().await?))),
             AdminCall::History => Ok(AdminReply::History(self.current_history())),
             AdminCall::Labels(start) => {
-                let labels = self.voter.read(|_, r| r.labels_with_key(&start)).await;
+                let labels = self.voter.read(|_, r| r.labels_of_cluster_key_sessions(&start)).await;
                 Ok(AdminReply::Labels(labels.map_err(fs_error)??))
             }
-            AdminCall::SetDesired { nodes } => {
+            AdminCall::SetDesiredNodes { nodes } => {
                 self.check_enough_nodes(nodes).await?;
                 let before = self.counts_now()?;
                 let reason = self.manual_resize_reason(&before, nodes)?;
                 if before.sizing.is_some() {
                     self.submit_internal(Command::SetSizing(None)).await?;
                 }
-                self.submit_internal(Command::SetDesired(nodes)).await?;
+                self.submit_internal(Command::SetDesiredNodes(nodes)).await?;
                 self.record_resize(before.desired_nodes, nodes, reason, false);
                 Ok(AdminReply::Done)
             }
-            AdminCall::Size(sizing) => {
-                let top = Sizing::NODES_MAX;
+            AdminCall::EnableAutoSizing(sizing) => {
+                let top = SizingLimits::NODES_MAX;
                 if sizing.min.max(sizing.max) > top || (1..sizing.min).contains(&sizing.max) {
                     return Err(FsError::Invalid(format!(
                         "{} to {} nodes: the limits must be in order, and at most {top}",
@@ -128,7 +128,7 @@ impl Service {
                 *self.resize_reason.lock().unwrap_or_else(PoisonError::into_inner) = reason;
                 Ok(AdminReply::Done)
             }
-            AdminCall::Warn(warnings) => {
+            AdminCall::SetWarnings(warnings) => {
                 let mut known =
                     self.controller_warnings.lock().unwrap_or_else(PoisonError::into_inner);
                 *known = warnings;
@@ -190,20 +190,23 @@ impl Service {
             AdminCall::StoreLost { node } => {
                 self.nodes.give_up_jobs_on(node).await.map(|()| AdminReply::Done)
             }
-            AdminCall::Forget { node } => {
+            AdminCall::ForgetNode { node } => {
                 self.nodes.forget_node(node).await.map(|()| AdminReply::Done)
             }
             AdminCall::Check(check) => Ok(AdminReply::Check(self.run_fsck(check).await?)),
-            AdminCall::Repair(repairs) if repairs.len() > check::BATCH_MAX => {
-                Err(FsError::Invalid(format!("more than {} repairs in one call", check::BATCH_MAX)))
+            AdminCall::Repair(repairs) if repairs.len() > check::FINDINGS_PER_CALL_MAX => {
+                Err(FsError::Invalid(format!(
+                    "more than {} repairs in one call",
+                    check::FINDINGS_PER_CALL_MAX
+                )))
             }
             AdminCall::Repair(repairs) => {
                 self.submit_internal(Command::Repair(repairs)).await.map(done)
             }
             AdminCall::Dump(from) => Ok(AdminReply::Dump(self.dump(from).await?)),
-            AdminCall::Load(_, records) if records.len() > RECORDS_MAX => {
-                Err(FsError::Invalid(format!("more than {RECORDS_MAX} records in one call")))
-            }
+            AdminCall::Load(_, records) if records.len() > RECORDS_PER_PAGE_MAX => Err(
+                FsError::Invalid(format!("more than {RECORDS_PER_PAGE_MAX} records in one call")),
+            ),
             AdminCall::Load(step, records) => {
                 self.submit_internal(Command::Load(step, records)).await.map(done)
             }
@@ -225,7 +228,9 @@ impl Service {
             AdminCall::Clear { inode } => self.clear_cache(inode).await.map(|()| AdminReply::Done),
             AdminCall::Volumes => self.volume_statuses(None).await.map(AdminReply::Volumes),
             AdminCall::Token(user) => self.issue_token(&user).await.map(AdminReply::Token),
-            AdminCall::Strays => Ok(AdminReply::Strays(self.find_stray_dirty_inodes().await?)),
+            AdminCall::StrayData => {
+                Ok(AdminReply::StrayData(self.find_stray_dirty_inodes().await?))
+            }
             AdminCall::Voters => Ok(AdminReply::Voters(self.shard_voters().await?)),
             AdminCall::AddVoter { id, address } => {
                 self.voter.add_voter(id, address).await.map(|()| AdminReply::Done)
@@ -283,7 +288,7 @@ impl Service {
         }
         self.submit_internal(Command::SetNodeState(node, state)).await?;
         self.wakes.pg_membership.notify_one();
-        if state.drains() {
+        if state.is_draining() {
             self.wakes.flush_due.notify_one();
         }
         Ok(())
@@ -312,8 +317,8 @@ impl Service {
     ) -> FsResult<()> {
         // Pending directory renames come first: until they are complete, some files aren't marked
         // dirty yet.
-        let last = self.voter.peek(|_, r| r.last_move()).map_err(fs_error)??;
-        while !self.voter.peek(|_, r| r.is_moved(last)).map_err(fs_error)?? {
+        let last = self.voter.peek(|_, r| r.last_dir_rename_number()).map_err(fs_error)??;
+        while !self.voter.peek(|_, r| r.are_dir_renames_done(last)).map_err(fs_error)?? {
             self.check_still_leader(term)?;
             self.wakes.tree_traversals.notify_one();
             tokio::time::sleep(PAUSE_MIN).await;
@@ -422,8 +427,10 @@ impl Service {
         let begun = Instant::now();
         let last = self.voter.peek(|_, r| r.last_message()).map_err(fs_error)??;
         loop {
-            let untaken =
-                self.voter.peek(|_, r| r.released_elsewhere(last)).map_err(fs_error)??;
+            let untaken = self
+                .voter
+                .peek(|_, r| r.keys_to_delete_in_other_shards(last))
+                .map_err(fs_error)??;
             if untaken.is_empty() {
                 return Ok(());
             }
@@ -568,7 +575,7 @@ impl Service {
         while !walk.is_done() {
             let step = self
                 .voter
-                .step(|_, r| r.inodes_under(&mut walk, BATCH_MAX))
+                .step(|_, r| r.inodes_under(&mut walk, INODES_PER_REQUEST_MAX))
                 .await
                 .map_err(fs_error)??;
             if !step.is_empty() {
@@ -614,7 +621,7 @@ impl Service {
             let s = Box::pin(self.status()).await?;
             let active = s.map.nodes.iter().filter(|n| n.state == NodeState::Active).count();
             let check_cores_exist = !s.wake_wanted && active >= s.desired_nodes as usize;
-            if check_cores_exist && s.moves.is_empty() && s.misplaced() == 0 {
+            if check_cores_exist && s.moves.is_empty() && s.count_misplaced_groups() == 0 {
                 break;
             }
             tokio::time::sleep(PAUSE_MIN).await;
@@ -632,7 +639,7 @@ impl Service {
         }
         let map = self.map()?;
         let grant = SignedGrant::sign(&grant, &self.key);
-        for stripe in 0..StripeIndex::count_for(attr.size) {
+        for stripe in 0..StripeIndex::count_for_bytes(attr.size) {
             let stripe = StripeIndex(stripe);
             let Some(core) = cores::primary_of_stripe(&map, inode, stripe) else { continue };
             let end = (stripe.start() + STRIPE_BYTES).min(attr.size);
@@ -728,8 +735,8 @@ impl Service {
             + c.dirty_inodes
             + u64::from(c.dirty_inodes == 0) * uploads.len() as u64
             + c.pending_keys
-            + c.notices
-            + c.moves
+            + c.primary_notices
+            + c.dir_renames
             + u64::from(transfers)
             + u64::from(c.jobs.jobs);
         if rest > 0 {
@@ -748,7 +755,7 @@ impl Service {
                 .unlinked_readers_checked_at
                 .is_none_or(|at| at.elapsed() >= UNLINKED_POLL_INTERVAL)
         {
-            let readers = self.readers_of_unlinked(since.elapsed() >= LEASE)?;
+            let readers = self.readers_of_unlinked(since.elapsed() >= CACHE_LEASE_DURATION)?;
             stored.unlinked_readers_checked_at = Some(Instant::now());
             left += readers.len() as u64;
             if !readers.is_empty() {

@@ -3,9 +3,9 @@
 
 use crate::service::Service;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::batch::{Act, Batch, CHANGES_MAX, Change};
-use ebb_metaplane_protocol::rights::Need;
-use ebb_metaplane_protocol::touches::Place;
+use ebb_metaplane_protocol::batch::{Batch, CHANGES_PER_BATCH_MAX, Change, ChangeKind};
+use ebb_metaplane_protocol::rights::RequiredRight;
+use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{
     AdminCall, FileKind, FsError, Op, OpReply, Query, QueryReply, Request, Response, SessionCall,
 };
@@ -41,7 +41,7 @@ fn audit_action_of(op: &Op) -> (&'static str, bool) {
         Op::Commit(_) | Op::Extend { .. } => "write",
         Op::SetAttr { .. } => "setattr",
         Op::SetXattr { .. } => "setxattr",
-        Op::Mkdir { .. } | Op::Imply { .. } => "mkdir",
+        Op::Mkdir { .. } | Op::MkdirWithoutMarker { .. } => "mkdir",
         Op::Mknod { kind: FileKind::Symlink, .. } => "symlink",
         Op::Mknod { .. } => "mknod",
         Op::Link { .. } => "link",
@@ -53,7 +53,7 @@ fn audit_action_of(op: &Op) -> (&'static str, bool) {
         Op::HoldJob { .. } => return ("job-hold", true),
         Op::Cancel { .. } => return ("cancel", true),
         Op::Lock { .. } | Op::ReleaseLocks { .. } => return ("lock", true),
-        Op::Regrant { .. } | Op::Reserve { .. } => return ("grant", true),
+        Op::Regrant { .. } | Op::CreateTmpfile { .. } => return ("grant", true),
         Op::Release { .. } => {
             return ("close", true);
         }
@@ -66,8 +66,11 @@ fn audit_action_of(op: &Op) -> (&'static str, bool) {
 fn is_routine_admin_call(call: &AdminCall) -> bool {
     use AdminCall::*;
     matches!(call, Status | Voters | Shards | Users | Volumes | Usage { .. } | Store { .. })
-        || matches!(call, Resize { .. } | Warn(_) | SetNodeState { .. } | MovePg { .. } | Labels(_))
-        || matches!(call, Check(Some(_)) | Dump(Some(_)) | Strays | StoreLost { .. } | History)
+        || matches!(
+            call,
+            Resize { .. } | SetWarnings(_) | SetNodeState { .. } | MovePg { .. } | Labels(_)
+        )
+        || matches!(call, Check(Some(_)) | Dump(Some(_)) | StrayData | StoreLost { .. } | History)
 }
 
 /// Whether an error counts as a refusal for the audit trail: the token may not access the inode, or
@@ -78,7 +81,7 @@ fn is_refusal(error: &FsError) -> bool {
 }
 
 impl Service {
-    fn path_of_entry(&self, place: Place<'_>) -> String {
+    fn path_of_entry(&self, place: NameInDir<'_>) -> String {
         format!("{}/{}", self.path_text(place.dir), String::from_utf8_lossy(place.name))
     }
 
@@ -125,7 +128,7 @@ impl Service {
             _ if !is_token => return None,
             Request::Mutate { session, sequence, op, .. } => {
                 let is_repeated = matches!(
-                    self.voter.peek(|_, r| r.remembered(*session, *sequence)),
+                    self.voter.peek(|_, r| r.remembered_reply(*session, *sequence)),
                     Ok(Ok(Some(_)))
                 );
                 let event =
@@ -140,8 +143,9 @@ impl Service {
                         AuditEvent { detail: Some(job.to_string()), ..event(action, false) }
                     }
                     Op::Regrant { handle, write: true, .. }
-                        if let Ok(Ok(Some(file))) =
-                            self.voter.peek(|_, r| r.read_by(*session, *handle)) =>
+                        if let Ok(Ok(Some(file))) = self
+                            .voter
+                            .peek(|_, r| r.file_of_read_only_handle(*session, *handle)) =>
                     {
                         AuditEvent {
                             path: Some(self.path_text(file)),
@@ -169,11 +173,11 @@ impl Service {
                 AuditEvent { path: Some(self.path_text(*inode)), ..event("open", false) }
             }
             Request::Query { query: Query::FetchName { parent, name }, .. } => {
-                let path = self.path_of_entry(Place { dir: *parent, name });
+                let path = self.path_of_entry(NameInDir { dir: *parent, name });
                 AuditEvent { path: Some(path), ..event("open", false) }
             }
-            Request::Query { query, .. } => match query.needs() {
-                Some(Need::Inode(inode, _)) => {
+            Request::Query { query, .. } => match query.required_rights() {
+                Some(RequiredRight::Inode(inode, _)) => {
                     AuditEvent { inode: Some(inode), ..event("read", true) }
                 }
                 _ => event("read", true),
@@ -195,7 +199,7 @@ impl Service {
     ) {
         if let Response::Op(Ok(OpReply::Batched(done))) = response {
             for (dir, action, path) in &event.batch_changes {
-                let result = match done.applied.dropped_in.contains(dir) {
+                let result = match done.applied.dirs_with_dropped_changes.contains(dir) {
                     true => "not all changes in the directory were allowed",
                     false if event.is_repeated => "repeated",
                     false => "ok",
@@ -209,7 +213,7 @@ impl Service {
             }
         }
         let Response::Query(Ok(QueryReply::Fetched(Some(fetched)))) = response else { return };
-        for file in &fetched.ahead {
+        for file in &fetched.prefetch {
             let (path, detail) = (Some(self.path_text(file.attr.inode)), Some("ahead".into()));
             write_audit_line(
                 peer,
@@ -224,7 +228,8 @@ impl Service {
         // this batch creates, which the state machine doesn't have yet.
         let mut known = std::collections::HashMap::new();
         let mut lines = Vec::new();
-        for change @ Change { dir, inode, act } in batch.changes.iter().take(CHANGES_MAX) {
+        for change @ Change { dir, inode, act } in batch.changes.iter().take(CHANGES_PER_BATCH_MAX)
+        {
             let mut find = |inode: InodeId| -> (String, bool) {
                 let is_dir = |r: ebb_namespace::Reader<'_>| {
                     r.attr(inode).is_ok_and(|(attr, _)| attr.kind == FileKind::Directory)
@@ -234,14 +239,14 @@ impl Service {
                 known.entry(inode).or_insert_with(read).clone()
             };
             let action = match act {
-                Act::Make { kind: FileKind::Directory, .. } => "mkdir",
-                Act::Make { kind: FileKind::Symlink, .. } => "symlink",
-                Act::Make { .. } => "create",
-                Act::Set { inline_data: Some(_), .. } => "write",
-                Act::Set { .. } => "setattr",
-                Act::Remove { .. } if find(*inode).1 => "rmdir",
-                Act::Remove { .. } => "unlink",
-                Act::Return { .. } => continue,
+                ChangeKind::Make { kind: FileKind::Directory, .. } => "mkdir",
+                ChangeKind::Make { kind: FileKind::Symlink, .. } => "symlink",
+                ChangeKind::Make { .. } => "create",
+                ChangeKind::Set { inline_data: Some(_), .. } => "write",
+                ChangeKind::Set { .. } => "setattr",
+                ChangeKind::Remove { .. } if find(*inode).1 => "rmdir",
+                ChangeKind::Remove { .. } => "unlink",
+                ChangeKind::Return { .. } => continue,
             };
             let mut path = match change.name() {
                 Some(name) => format!("{}/{}", find(*dir).0, String::from_utf8_lossy(name)),
@@ -250,7 +255,7 @@ impl Service {
             // The path is truncated because the client's names aren't validated yet, and may be of
             // any length.
             path.truncate(path.floor_char_boundary(ebb_namespace::limits::KEY_BYTES_MAX + 1));
-            if let Act::Make { kind, .. } = act
+            if let ChangeKind::Make { kind, .. } = act
                 // The new path is remembered only if the inode doesn't exist yet. Otherwise a
                 // client could make changes to an existing inode appear under a path of its choice.
                 && !matches!(self.voter.peek(|_, r| r.attr(*inode)), Ok(Ok(_)))

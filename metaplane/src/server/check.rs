@@ -9,7 +9,9 @@ use crate::service::Service;
 use crate::service::check::{FsckRun, FsckState};
 use ebb_dataplane_protocol::control::{Control, ControlReply};
 use ebb_dataplane_protocol::{CoreRef, PgId};
-use ebb_metaplane_protocol::check::{BATCH_MAX, CheckProgress, Stray, Strays};
+use ebb_metaplane_protocol::check::{
+    CheckProgress, FINDINGS_PER_CALL_MAX, StrayDataReport, StrayDirtyData,
+};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_rpc::awake::Instant;
 use futures::StreamExt;
@@ -51,7 +53,7 @@ impl Service {
         if let Some(why) = &state.error_text {
             return Err(FsError::Io(format!("the check failed: {why}")));
         }
-        let rest = state.progress.findings.len().min(BATCH_MAX);
+        let rest = state.progress.findings.len().min(FINDINGS_PER_CALL_MAX);
         let rest = state.progress.findings.split_off(rest);
         let findings = std::mem::replace(&mut state.progress.findings, rest);
         let done = state.progress.done && state.progress.findings.is_empty();
@@ -85,7 +87,7 @@ impl Service {
 
     /// Finds *strays*: inodes that have dirty data on a data node, although the namespace expects
     /// none in that placement group (I2).
-    pub(super) async fn find_stray_dirty_inodes(&self) -> FsResult<Strays> {
+    pub(super) async fn find_stray_dirty_inodes(&self) -> FsResult<StrayDataReport> {
         let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
         let mut held: Vec<(CoreRef, PgId)> = Vec::new();
         for (pg, entry) in map.groups() {
@@ -97,7 +99,7 @@ impl Service {
         };
         let answers = futures::stream::iter(held.into_iter().map(ask));
         let mut answers = answers.buffer_unordered(CONCURRENT_CORE_CALLS_MAX);
-        let mut found = Strays::default();
+        let mut found = StrayDataReport::default();
         while let Some((core, pg, answer)) = answers.next().await {
             let holding = match answer {
                 Ok(ControlReply::Pg(holding)) => holding,
@@ -113,12 +115,12 @@ impl Service {
             found.compared += holding.dirty_inodes.len() as u64;
             // The state is read after the core's reply. A grant is committed before any write under
             // it, so a file that was just written isn't taken for a stray (I2).
-            let strays = self.voter.peek(|_, r| -> FsResult<Vec<Stray>> {
+            let strays = self.voter.peek(|_, r| -> FsResult<Vec<StrayDirtyData>> {
                 let mut strays = Vec::new();
                 for inode in holding.dirty_inodes {
                     if !r.may_hold(pg, inode)? {
                         let known = r.attr(inode).is_ok();
-                        strays.push(Stray { core, pg, inode, known });
+                        strays.push(StrayDirtyData { core, pg, inode, known });
                     }
                 }
                 Ok(strays)
@@ -127,13 +129,13 @@ impl Service {
             let voter_addresses: Vec<_> = strays.iter().map(|s| (s.pg, s.inode)).collect();
             let elsewhere = self.query_dirty_in_other_shards(&voter_addresses).await?;
             for (stray, (dirty, known)) in strays.into_iter().zip(elsewhere) {
-                found
-                    .strays
-                    .extend((!dirty).then_some(Stray { known: stray.known || known, ..stray }));
+                found.strays.extend(
+                    (!dirty).then_some(StrayDirtyData { known: stray.known || known, ..stray }),
+                );
             }
         }
         found.strays.sort();
-        found.strays.truncate(BATCH_MAX);
+        found.strays.truncate(FINDINGS_PER_CALL_MAX);
         found.silent.sort();
         found.silent.dedup();
         Ok(found)

@@ -5,9 +5,10 @@ use crate::base::fs_error;
 use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::batch::{
-    ALL, Act, Applied, BYTES_MAX, Batch, Batched, TOKEN_BYTES_MAX,
+    ALL_DELEGATIONS, BATCH_BYTES_MAX, Batch, BatchOutcome, BatchReply, ChangeKind,
+    TOKEN_BATCH_BYTES_MAX,
 };
-use ebb_metaplane_protocol::lease::LEASE;
+use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Op};
 use ebb_namespace::LookupState;
 use std::collections::BTreeSet;
@@ -48,12 +49,16 @@ impl Service {
         batch: &mut Batch,
     ) -> FsResult<()> {
         self.begin_grace_of_returns(session, batch)?;
-        batch.must_end = self.check_disk_has_space().is_err() || self.objects.ownership.is_lost();
-        let may_change = match batch.is_late_in(session) {
+        batch.must_recall_delegations =
+            self.check_disk_has_space().is_err() || self.objects.ownership.is_lost();
+        let may_change = match batch.is_from_earlier_session(session) {
             true => self.recall_for_late_batch(session, batch)?,
-            false => !matches!(self.voter.peek(|_, r| r.stamp_of(session, ALL)), Ok(Ok(None))),
+            false => !matches!(
+                self.voter.peek(|_, r| r.stamp_of(session, ALL_DELEGATIONS)),
+                Ok(Ok(None))
+            ),
         };
-        if may_change && batch.is_late_in(session) {
+        if may_change && batch.is_from_earlier_session(session) {
             self.recall_removed(batch).await?;
         }
         if !may_change {
@@ -63,40 +68,45 @@ impl Service {
                 // A placeholder: a symbolic link without a target, which the state machine reports
                 // as dropped.
                 let (name, at, stat, inline_data) = Default::default();
-                change.act = Act::Make { name, at, kind: FileKind::Symlink, stat, inline_data };
+                change.act =
+                    ChangeKind::Make { name, at, kind: FileKind::Symlink, stat, inline_data };
             }
         }
         // The holder of a delegation sends no lookups in the directories where it creates names. So
         // only this refresh finds the names that other programs create under those prefixes in S3.
-        let makes = batch.changes.iter().filter(|change| matches!(change.act, Act::Make { .. }));
+        let makes =
+            batch.changes.iter().filter(|change| matches!(change.act, ChangeKind::Make { .. }));
         for dir in BTreeSet::from_iter(makes.map(|change| change.dir)) {
             if matches!(self.voter.peek(|_, r| r.stamp_of(session, dir)), Ok(Ok(Some(_)))) {
                 self.objects.refresh_names_soon(dir);
             }
         }
-        let Some(&first) = batch.wanted.dirs.first() else { return Ok(()) };
+        let Some(&first) = batch.wanted_delegations.dirs.first() else { return Ok(()) };
         let is_free = |dir| !self.withheld.has(dir);
         if is_free(first) {
             // An error is ignored: the client then gets the known names, as it would from a
             // listing.
             let _ = self.objects.refresh_names(first, None).await;
         }
-        let chosen = self.voter.peek(|_, r| r.choose_delegations(session, &batch.wanted, is_free));
+        let chosen = self
+            .voter
+            .peek(|_, r| r.choose_delegations(session, &batch.wanted_delegations, is_free));
         let is_fresh = |dir: &InodeId| match *dir == first {
             true => self.objects.has_default_age_limit(first),
             false => self.objects.is_fresh(*dir, true),
         };
-        batch.wanted.dirs = chosen.into_iter().flatten().flatten().take_while(is_fresh).collect();
+        batch.wanted_delegations.dirs =
+            chosen.into_iter().flatten().flatten().take_while(is_fresh).collect();
         Ok(())
     }
 
     /// Gives a grace period to the inodes that the holder's kernel may use after the batch has
     /// returned their directories (R171). Takes them out of the batch.
     fn begin_grace_of_returns(&self, session: SessionId, batch: &mut Batch) -> FsResult<()> {
-        let bytes_max = if session.is_of_token() { TOKEN_BYTES_MAX } else { BYTES_MAX };
+        let bytes_max = if session.is_of_token() { TOKEN_BATCH_BYTES_MAX } else { BATCH_BYTES_MAX };
         let inodes = Vec::from_iter(batch.in_kernel(bytes_max));
         for change in &mut batch.changes {
-            if let Act::Return { in_kernel } = &mut change.act {
+            if let ChangeKind::Return { in_kernel } = &mut change.act {
                 in_kernel.clear();
             }
         }
@@ -112,7 +122,10 @@ impl Service {
     /// and fails with `Again` until they are returned. Returns `false` if the batch will change
     /// nothing.
     fn recall_for_late_batch(&self, session: SessionId, batch: &Batch) -> FsResult<bool> {
-        let awaited = self.voter.peek(|_, r| r.awaited_by(session, batch)).map_err(fs_error)?;
+        let awaited = self
+            .voter
+            .peek(|_, r| r.delegations_blocking_late_batch(session, batch))
+            .map_err(fs_error)?;
         if let Err(FsError::Again { why, .. }) = &awaited {
             self.recall_reserved(why)?;
         }
@@ -120,7 +133,7 @@ impl Service {
         dirs.iter().try_for_each(|dir| self.recall(*dir, NO_SESSION, session).map(drop))?;
         match dirs.is_empty() {
             true => Ok(true),
-            false => Err(ebb_namespace::again(ebb_namespace::why::DELEGATED)),
+            false => Err(ebb_namespace::again(ebb_namespace::why::DELEGATED_REASON)),
         }
     }
 
@@ -128,7 +141,7 @@ impl Service {
     /// a file open gets a handle, so that the state machine keeps the file. A silent client delays
     /// the batch only for a moment.
     async fn recall_removed(&self, batch: &Batch) -> FsResult<()> {
-        let files = self.voter.peek(|_, r| r.removed_by(batch)).map_err(fs_error)?;
+        let files = self.voter.peek(|_, r| r.files_removed_by_batch(batch)).map_err(fs_error)?;
         let are_returned =
             || Ok(self.voter.leases().recall_open_leases(&files).len() == files.len());
         wait_until(RETURN_WAIT_MAX, are_returned).await.map(drop)
@@ -136,11 +149,11 @@ impl Service {
 
     /// Builds the reply to a batch of changes. The listings of the newly delegated directories are
     /// read now, because the reply that the state machine remembers doesn't include them.
-    pub(super) fn batched(&self, session: SessionId, applied: Applied) -> Batched {
+    pub(super) fn batched(&self, session: SessionId, applied: BatchOutcome) -> BatchReply {
         let listing =
             |dir: &InodeId| self.voter.peek(|_, r| r.listing(session, *dir)).ok()?.ok()?;
-        Batched {
-            listings: applied.delegated.iter().filter_map(listing).collect(),
+        BatchReply {
+            listings: applied.delegated_dirs.iter().filter_map(listing).collect(),
             applied,
             now: ebb_voter::raft::clock::now(),
             is_delete_denied: self.objects.conditions().delete_denied,
@@ -154,7 +167,7 @@ impl Service {
         let is_over = || Ok(self.recall(dir, session, session)?.is_none());
         match wait_until(RETURN_WAIT_MAX, is_over).await? {
             true => Ok(()),
-            false => Err(ebb_namespace::again(ebb_namespace::why::DELEGATED)),
+            false => Err(ebb_namespace::again(ebb_namespace::why::DELEGATED_REASON)),
         }
     }
 
@@ -171,7 +184,11 @@ impl Service {
             dirs.iter().try_fold(true, |is_over, dir| answers(*dir).map(|yes| is_over && !yes))
         };
         // A call without a session doesn't wait, because it may come from the holder itself.
-        if session == NO_SESSION { Ok(()) } else { wait_until(LEASE, is_over).await.map(drop) }
+        if session == NO_SESSION {
+            Ok(())
+        } else {
+            wait_until(CACHE_LEASE_DURATION, is_over).await.map(drop)
+        }
     }
 
     /// Recalls the delegations that an operation of `session` waits for.
@@ -183,7 +200,7 @@ impl Service {
         // A directory that is removed, or gets a policy, must be delegated to no session.
         for place in touches.names() {
             self.recall(place.dir, session, session)?;
-            let ends = touches.ends() == Some(place);
+            let ends = touches.unlinked_name() == Some(place);
             if (ends || touches.is_rename())
                 && let Ok(Ok(LookupState::Found { attr, .. })) =
                     self.voter.peek(|_, r| r.lookup_state(place.dir, place.name))
@@ -192,8 +209,10 @@ impl Service {
             }
         }
         if let Some(inode) = touches.inode {
-            let covering =
-                self.voter.peek(|_, r| r.covering(inode, session)).map_err(fs_error)??;
+            let covering = self
+                .voter
+                .peek(|_, r| r.covering_delegated_dir(inode, session))
+                .map_err(fs_error)??;
             self.recall(covering.unwrap_or(inode), NO_SESSION, session)?;
         }
         Ok(())
@@ -238,8 +257,8 @@ impl Service {
     fn recall_in(&self, volume: VolumeId) -> FsResult<Vec<(SessionId, u64)>> {
         let holders = self.voter.peek(|_, r| r.delegates(volume)).map_err(fs_error)??;
         for (holder, _) in &holders {
-            self.note_recall(*holder, ALL);
-            self.voter.leases().recall_delegation(*holder, ALL);
+            self.note_recall(*holder, ALL_DELEGATIONS);
+            self.voter.leases().recall_delegation(*holder, ALL_DELEGATIONS);
         }
         Ok(holders)
     }
@@ -249,9 +268,9 @@ impl Service {
     pub(crate) async fn wait_for_queued_changes(&self, inode: InodeId) -> FsResult<()> {
         let holders = self.recall_below(inode)?;
         let is_coming = |(holder, stamp): &(SessionId, u64)| {
-            let now = self.voter.peek(|_, r| r.stamp_of(*holder, ALL));
+            let now = self.voter.peek(|_, r| r.stamp_of(*holder, ALL_DELEGATIONS));
             matches!(now, Ok(Ok(Some(now))) if now == *stamp)
-                && self.voter.leases().recall_delegation(*holder, ALL)
+                && self.voter.leases().recall_delegation(*holder, ALL_DELEGATIONS)
         };
         wait_until(RETURN_WAIT_MAX, || Ok(!holders.iter().any(is_coming))).await.map(drop)
     }

@@ -6,7 +6,7 @@
 use crate::base::fs_error;
 use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, codec};
-use ebb_metaplane_protocol::dump::{DumpPage, RECORDS_MAX};
+use ebb_metaplane_protocol::dump::{DumpPage, RECORDS_PER_PAGE_MAX};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::{Reader, Walk};
 use ebb_voter::raft::kv::FrozenState;
@@ -42,7 +42,7 @@ impl Service {
         // The snapshot includes everything that was acknowledged before this call.
         self.voter.read(|_, _| ()).await.map_err(fs_error)?;
         let frozen_state = self.voter.frozen_state().await.map_err(fs_error)?;
-        if Reader(&frozen_state.view()).has_prepared() {
+        if Reader(&frozen_state.view()).has_prepared_renames() {
             // A rename between metadata shards is in progress, so the renamed file would be in the
             // dump twice, or not at all.
             return Err(ebb_namespace::again("a name is on its way to another metadata shard"));
@@ -66,9 +66,9 @@ fn read_dump_page(
     if first {
         records.push(r.dump_root()?);
     }
-    records.extend(r.dump_page(&mut walk, RECORDS_MAX - records.len())?);
-    let (taken, inodes) = (ebb_voter::raft::clock::now(), r.counts()?.inodes);
+    records.extend(r.dump_page(&mut walk, RECORDS_PER_PAGE_MAX - records.len())?);
+    let (started_at, inodes) = (ebb_voter::raft::clock::now(), r.counts()?.inodes);
     view.check().map_err(|e| FsError::Io(e.to_string()))?;
     let next = (!walk.is_done()).then(|| codec::encode(&walk).to_vec());
-    Ok(DumpPage { dump, cluster, taken, inodes, records, next })
+    Ok(DumpPage { dump, cluster, started_at, inodes, records, next })
 }

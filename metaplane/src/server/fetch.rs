@@ -12,7 +12,8 @@ use crate::service::Service;
 use ebb_dataplane_protocol::{Grant, InodeId, SessionId, SignedGrant};
 use ebb_metaplane_protocol::lease::Lease;
 use ebb_metaplane_protocol::query::{
-    AHEAD_MAX, Ahead, DirEntry, Fetched, KnownPart, LeasedFile, LeasedPage, PAGE_ENTRIES_MAX,
+    DirEntry, Fetched, KnownPart, LeasedFile, LeasedPage, PAGE_ENTRIES_MAX, PREFETCH_FILES_MAX,
+    Prefetch,
 };
 use ebb_metaplane_protocol::rights::Rights;
 use ebb_metaplane_protocol::{Attr, Command, FileKind, FsError, FsResult, QueryReply};
@@ -56,7 +57,9 @@ fn entries_from(
         return Vec::new();
     };
     let mut entries = vec![DirEntry { name: name.to_vec(), attr, known: KnownPart::Attrs }];
-    entries.extend(r.page(dir, name, ahead.min(AHEAD_MAX)).into_iter().flat_map(|p| p.entries));
+    entries.extend(
+        r.page(dir, name, ahead.min(PREFETCH_FILES_MAX)).into_iter().flat_map(|p| p.entries),
+    );
     entries.retain(|e| e.known == KnownPart::Attrs && !is_delegated(r, session, &e.attr));
     entries
 }
@@ -88,7 +91,7 @@ impl Service {
         session: SessionId,
         inode: InodeId,
         place: Option<Place<'_>>,
-        ahead: &Ahead,
+        ahead: &Prefetch,
         rights: Option<&Rights>,
     ) -> FsResult<QueryReply> {
         if self.objects.has_lower_age_limit(inode) == Some(true) {
@@ -114,7 +117,7 @@ impl Service {
                         grant: SignedGrant::sign(&grant, &self.key),
                     });
                     let Some(file) = files.next() else { break };
-                    let fetched = Fetched { lease, file, ahead: files.collect(), listings };
+                    let fetched = Fetched { lease, file, prefetch: files.collect(), listings };
                     return Ok(QueryReply::Fetched(Some(Box::new(fetched))));
                 }
                 OpenOutcome::NeedsRegistration => {
@@ -137,7 +140,8 @@ impl Service {
     ) -> FsResult<Option<QueryReply>> {
         let found = self.voter.peek(|_, r| file_at(r, session, dir, name)).map_err(fs_error)?;
         let Some(inode) = found else { return Ok(None) };
-        match Box::pin(self.fetch(session, inode, Some((dir, name)), &Ahead::default(), None)).await
+        match Box::pin(self.fetch(session, inode, Some((dir, name)), &Prefetch::default(), None))
+            .await
         {
             Ok(reply @ QueryReply::Fetched(Some(_))) => Ok(Some(reply)),
             Err(e @ FsError::S3Unavailable(_)) => Err(e),
@@ -178,21 +182,22 @@ impl Service {
             entries.first().filter(|own| own.name == name)?;
             let shown = entries.iter().map(|entry| entry.attr.inode).chain([dir]);
             let lease = self.lease_page(session, shown)?;
-            Some(LeasedPage { entries, end: false, lease, compared: false })
+            Some(LeasedPage { entries, end: false, lease, is_checked_against_s3: false })
         });
         read.await.map_err(fs_error)
     }
 
     /// Chooses the files and directories to prefetch to a client, depth first. Stops at the first
     /// inode that can't be sent without waiting.
-    fn choose_prefetch(&self, requester: Requester<'_>, ahead: &Ahead) -> Vec<InodeId> {
+    fn choose_prefetch(&self, requester: Requester<'_>, ahead: &Prefetch) -> Vec<InodeId> {
         let leases = self.voter.leases();
         if ahead.next.is_empty() || !leases.has_few_leases(requester.0) {
             return Vec::new();
         }
-        let most = ahead.files.min(AHEAD_MAX);
+        let most = ahead.files.min(PREFETCH_FILES_MAX);
         let (mut files, mut dirs, mut entries_left) = (0, 0, PAGE_ENTRIES_MAX);
-        let mut next: Vec<_> = ahead.next.iter().take(AHEAD_MAX as usize).rev().copied().collect();
+        let mut next: Vec<_> =
+            ahead.next.iter().take(PREFETCH_FILES_MAX as usize).rev().copied().collect();
         let (mut chosen, mut inline_bytes) = (Vec::new(), 0);
         while let Some(inode) = next
             .pop()
@@ -249,7 +254,7 @@ impl Service {
         // listed.
         if inode == InodeId::ROOT
             || r.delegated_to_another(inode, session).ok()?.is_some()
-            || r.directory_origin(inode).ok()?.1 != Origin::Complete
+            || r.prefix_and_listing_state(inode).ok()?.1 != Origin::Complete
         {
             return None;
         }

@@ -21,7 +21,7 @@ impl Service {
     pub(super) async fn query_cached_bytes(&self, inode: InodeId) -> FsResult<QueryReply> {
         let (attr, _) = self.voter.read(|_, r| r.attr(inode)).await.map_err(fs_error)??;
         if attr.kind != FileKind::File {
-            return Ok(QueryReply::Held(attr, Some(0)));
+            return Ok(QueryReply::BytesOnNodes(attr, Some(0)));
         }
         let map = self.map()?;
         let cores = cores::primaries_of_file(&map, inode, attr.size);
@@ -31,7 +31,7 @@ impl Service {
         let bytes: Option<u64> = parts.and_then(|parts| parts.into_iter().sum());
         // Cores count whole blocks, so their sum may exceed the file's size.
         let bytes = bytes.map(|bytes| bytes.min(attr.size));
-        Ok(QueryReply::Held(attr, bytes))
+        Ok(QueryReply::BytesOnNodes(attr, bytes))
     }
 
     async fn cached_bytes_on_core(

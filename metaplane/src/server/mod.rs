@@ -45,8 +45,10 @@ use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::token::Claims;
 use ebb_dataplane_protocol::{InlineData, Opcode, RequestId, SessionId, Status, codec};
-use ebb_metaplane_protocol::batch::{CHANGES_MAX, TOKEN_BYTES_MAX};
-use ebb_metaplane_protocol::lease::{DROPPED_MAX, LEASE, RETURNED_MAX};
+use ebb_metaplane_protocol::batch::{CHANGES_PER_BATCH_MAX, TOKEN_BATCH_BYTES_MAX};
+use ebb_metaplane_protocol::lease::{
+    CACHE_LEASE_DURATION, DROPPED_INODES_MAX, RETURNED_LEASES_MAX,
+};
 use ebb_metaplane_protocol::{
     AdminCall, Command, CommandReply, FsError, FsResult, Op, Query, QueryReply, Request, Response,
     SessionCall, SessionReply,
@@ -106,7 +108,7 @@ impl Handler for RpcHandler {
             // Lists all voters' addresses: the client's own list may be outdated.
             Opcode::Ping => {
                 let (membership, addresses) = service.voter_addresses();
-                let header = frame.header.reply(Status::Ok).with_membership(membership);
+                let header = frame.header.reply(Status::Ok).with_membership_index(membership);
                 Frame::new(header, Bytes::from(addresses.join(",")), Bytes::new())
             }
             Opcode::Raft if peer.hello.role == Role::Meta => {
@@ -228,8 +230,10 @@ impl RpcHandler {
             return Frame::refusal(&frame.header, status, hint);
         }
         let body = Bytes::from(codec::encode(&response));
-        let header =
-            frame.header.reply(Status::Ok).with_membership(service.voter.membership_log_index());
+        let header = frame
+            .header
+            .reply(Status::Ok)
+            .with_membership_index(service.voter.membership_log_index());
         Frame::new(header, body, Bytes::new())
     }
 }
@@ -237,7 +241,11 @@ impl RpcHandler {
 /// How long a request waits at a new leader that doesn't serve yet, because earlier leases haven't
 /// ended (R55).
 fn new_leader_timeout(role: Role) -> Duration {
-    if role == Role::Client { LEASE + LEASE / 10 } else { Duration::ZERO }
+    if role == Role::Client {
+        CACHE_LEASE_DURATION + CACHE_LEASE_DURATION / 10
+    } else {
+        Duration::ZERO
+    }
 }
 
 /// Returns which of its user's semaphores a request takes permits from, and how many permits.
@@ -251,11 +259,11 @@ fn permits_needed_by<'t>(
         Request::Mutate { op: Op::Lock { wait: true, .. }, .. } => {
             return Some((&permits.lock_waits, 1));
         }
-        Request::Query { query: Query::Jobs | Query::Compare(_), .. }
+        Request::Query { query: Query::Jobs | Query::CompareWithS3(_), .. }
         | Request::Mutate { op: Op::BeginJob { .. }, .. }
         | Request::Admin(AdminCall::Volumes | AdminCall::Change(_)) => 128,
         Request::Query {
-            query: Query::Locked(..) | Query::Held(_) | Query::Handles { .. },
+            query: Query::Locked(..) | Query::BytesOnNodes(_) | Query::Handles { .. },
             ..
         }
         | Request::Mutate {
@@ -264,8 +272,8 @@ fn permits_needed_by<'t>(
         } => COSTLY_REQUEST_PERMITS,
         Request::Mutate { op: Op::Batch(batch), .. } => {
             // The check of an inode in a return costs about half as much as a change.
-            let changes = batch.changes.len() + batch.in_kernel(TOKEN_BYTES_MAX).len() / 2;
-            COSTLY_REQUEST_PERMITS + changes.min(CHANGES_MAX) as u32 / 2
+            let changes = batch.changes.len() + batch.in_kernel(TOKEN_BATCH_BYTES_MAX).len() / 2;
+            COSTLY_REQUEST_PERMITS + changes.min(CHANGES_PER_BATCH_MAX) as u32 / 2
         }
         Request::Mutate { op, .. } if let Some(data) = op.inline_data() => {
             1 + (data.0.len() >> 12) as u32
@@ -273,7 +281,7 @@ fn permits_needed_by<'t>(
         Request::Query { query: Query::Fetch(_, ahead), .. } if !ahead.next.is_empty() => {
             COSTLY_REQUEST_PERMITS
         }
-        Request::Session(SessionCall::Watch(_, watch)) if watch.call > 0 => return None,
+        Request::Session(SessionCall::Watch(_, watch)) if watch.call_number > 0 => return None,
         Request::Admin(_) | Request::Shard(_) => return None,
         _ => 1,
     };
@@ -345,13 +353,21 @@ impl Service {
             Request::Query { session, query } => {
                 Response::Query(self.counted_query(session, query).await)
             }
-            Request::Mutate { session, sequence, answered_below, op, dropped, recall_exempt } => {
+            Request::Mutate {
+                session,
+                sequence,
+                answered_below,
+                op,
+                dropped_from_cache,
+                recall_exempt,
+            } => {
                 count(&self.counts.mutations);
-                if dropped.len().max(recall_exempt.len()) > DROPPED_MAX {
-                    let why = format!("more than {DROPPED_MAX} forgotten inodes in one request");
+                if dropped_from_cache.len().max(recall_exempt.len()) > DROPPED_INODES_MAX {
+                    let why =
+                        format!("more than {DROPPED_INODES_MAX} forgotten inodes in one request");
                     return Response::Op(Err(FsError::Invalid(why)));
                 }
-                self.voter.leases().dropped(session, &dropped);
+                self.voter.leases().dropped(session, &dropped_from_cache);
                 let recall_exempt = if matches!(op, Op::Batch(_)) {
                     vec![RecallExemption::ALL]
                 } else {
@@ -419,8 +435,10 @@ impl Service {
                 self.end_sessions(vec![session]).await?;
                 Ok(SessionReply::Done)
             }
-            SessionCall::Watch(_, watch) if watch.returned.len() > RETURNED_MAX => {
-                let why = format!("more than {RETURNED_MAX} files given back in one call");
+            SessionCall::Watch(_, watch)
+                if watch.returned_open_leases.len() > RETURNED_LEASES_MAX =>
+            {
+                let why = format!("more than {RETURNED_LEASES_MAX} files given back in one call");
                 Err(FsError::Invalid(why))
             }
             SessionCall::Watch(session, watch) => {
@@ -439,7 +457,7 @@ impl Service {
                 if !lives && !self.import_session(session).await? {
                     return Err(FsError::SessionExpired);
                 }
-                if watch.call == 0 {
+                if watch.call_number == 0 {
                     return Ok(SessionReply::Watch(Default::default()));
                 }
                 let leases = self.voter.leases();

@@ -11,11 +11,11 @@ use crate::bucket::owner::BUCKET_LOST_MESSAGE;
 use crate::service::{Call, Service};
 use ebb_dataplane_protocol::{GrantMode, InodeId, SessionId, SignedGrant};
 use ebb_metaplane_protocol::command::{OpOutcome, ShardCommand};
-use ebb_metaplane_protocol::job::Purpose;
-use ebb_metaplane_protocol::lease::Changed;
+use ebb_metaplane_protocol::job::TmpfilePurpose;
+use ebb_metaplane_protocol::lease::CacheUpdate;
 use ebb_metaplane_protocol::lock::{Lock, LockMode};
-use ebb_metaplane_protocol::touches::Place;
-use ebb_metaplane_protocol::xattr::OUTSIDE;
+use ebb_metaplane_protocol::touches::NameInDir;
+use ebb_metaplane_protocol::xattr::OUTSIDE_CHANGES_XATTR;
 use ebb_metaplane_protocol::{Attr, Command, CommandReply, FsError, FsResult, Op, OpReply, Opened};
 use ebb_namespace::{LookupState, why};
 use std::sync::Arc;
@@ -60,14 +60,14 @@ impl Service {
         self: &Arc<Self>,
         call: Call,
         mut op: Op,
-    ) -> FsResult<(OpReply, Option<Changed>)> {
+    ) -> FsResult<(OpReply, Option<CacheUpdate>)> {
         let session = call.session;
         let mut refusal =
             self.prepare_mutation(call.session, &op).await.err().map(classify_error).transpose()?;
-        if let Op::Reserve { purpose: purpose @ Purpose::JobInMemory, .. } = &mut op
+        if let Op::CreateTmpfile { purpose: purpose @ TmpfilePurpose::JobInMemory, .. } = &mut op
             && self.flusher.is_memory_short()
         {
-            *purpose = Purpose::Job;
+            *purpose = TmpfilePurpose::Job;
         }
         if let Op::Batch(batch) = &mut op {
             Box::pin(self.prepare_batch(session, batch)).await?;
@@ -95,7 +95,7 @@ impl Service {
             };
             let why = match decided {
                 Ok(outcome) => {
-                    if matches!(&op, Op::SetXattr { name, .. } if name == OUTSIDE) {
+                    if matches!(&op, Op::SetXattr { name, .. } if name == OUTSIDE_CHANGES_XATTR) {
                         self.objects.forget_compared_inodes();
                     }
                     if matches!(&op, Op::Lock { lock, .. } if lock.mode != LockMode::Exclusive)
@@ -139,18 +139,18 @@ impl Service {
                 refusal = completed.err().map(classify_error).transpose()?;
                 continue;
             }
-            if why == why::DELEGATED {
+            if why == why::DELEGATED_REASON {
                 self.recall_for(session, &op)?;
             }
             self.recall_reserved(&why)?;
-            if let Some(place) = op.touches().adds.filter(|_| why == why::DELEGATED_BELOW) {
+            if let Some(place) = op.touches().added_name.filter(|_| why == why::DELEGATED_BELOW) {
                 self.withheld.pause();
                 self.recall_below(place.dir)?;
             }
             // Waits briefly and tries again. What blocks the operation, such as a seal, mostly ends
             // in a moment, and waiting here is cheaper than a retry by the client.
             self.wakes.notices_pending.notify_one();
-            if why == why::LOCKED {
+            if why == why::LOCKED_REASON {
                 let _ = tokio::time::timeout(pause, self.wakes.file_lock_released.notified()).await;
             } else {
                 tokio::time::sleep(pause).await;
@@ -218,7 +218,7 @@ impl Service {
         if error == FsError::NoSpace {
             // `NoSpace` isn't committed, because the Raft log must not grow while the disk is
             // nearly full. An earlier attempt's decision is still looked up.
-            let known = self.voter.read(|_, r| r.remembered(session, sequence)).await;
+            let known = self.voter.read(|_, r| r.remembered_reply(session, sequence)).await;
             return Ok(known.map_err(fs_error)??.unwrap_or(Err(error)));
         }
         let _permit = self.command_permits.acquire().await;
@@ -255,7 +255,9 @@ impl Service {
         wait: bool,
     ) -> FsResult<()> {
         let lockers = |session, inode, lock: &Lock| {
-            self.voter.peek(|_, r| r.lockers(session, inode, lock)).map_err(fs_error)?
+            self.voter
+                .peek(|_, r| r.conflicting_lock_owners(session, inode, lock))
+                .map_err(fs_error)?
         };
         let waits = &self.lock_waits;
         let deadline = Instant::now() + LOCK_WAIT_MAX;
@@ -273,7 +275,10 @@ impl Service {
                 if wait { Some(deadline) } else { waits.unlock_expected_until(inode, &in_the_way) };
             let Some(end) = end.filter(|end| now < *end) else {
                 return match wait {
-                    true => Err(FsError::Again { retry_after_ms: 1, why: why::LOCKED.to_owned() }),
+                    true => Err(FsError::Again {
+                        retry_after_ms: 1,
+                        why: why::LOCKED_REASON.to_owned(),
+                    }),
                     false => Ok(()),
                 };
             };
@@ -368,28 +373,28 @@ impl Service {
 
     /// Returns the current attributes of the inodes that an operation changed, with a lease, for
     /// the client to cache. Returns `None` if the client may not cache them.
-    fn attrs_changed_by(&self, session: SessionId, op: &Op) -> Option<Changed> {
+    fn attrs_changed_by(&self, session: SessionId, op: &Op) -> Option<CacheUpdate> {
         let leases = self.voter.leases();
         let touches = op.touches();
-        let affects_cache = touches.changes || touches.names().next().is_some();
+        let affects_cache = touches.changes_attrs || touches.names().next().is_some();
         // `BeginJob` returns nothing to cache: it would give a lease on the root directory, which a
         // token must not get (R116).
         if !affects_cache || matches!(op, Op::BeginJob { .. }) || !leases.has_client(session) {
             return None;
         }
-        let read = self.voter.peek(|_, r| -> FsResult<Option<Changed>> {
+        let read = self.voter.peek(|_, r| -> FsResult<Option<CacheUpdate>> {
             let mut attrs: Vec<Attr> = Vec::new();
-            for inode in touches.changed() {
+            for inode in touches.changed_inodes() {
                 if attrs.iter().any(|a| a.inode == inode) {
                     continue;
                 }
                 match r.attr(inode)? {
-                    (attr, false) if !self.shard.has_part_of(inode) => attrs.push(attr),
+                    (attr, false) if !self.shard.has_only_part_of(inode) => attrs.push(attr),
                     _ => return Ok(None),
                 }
             }
             let mut entry = None;
-            if let Some(place) = touches.adds
+            if let Some(place) = touches.added_name
                 && let (LookupState::Found { attr, needs_attrs: false }, None) =
                     r.lookup_for(session, place.dir, place.name)?
             {
@@ -398,13 +403,14 @@ impl Service {
             let inodes: Vec<InodeId> = attrs.iter().chain(&entry).map(|a| a.inode).collect();
             // This client gets no lease until other clients have dropped their older cached
             // attributes.
-            let may_keep =
-                |i: &InodeId| leases.is_settled(*i) && r.covering(*i, session) == Ok(None);
+            let may_keep = |i: &InodeId| {
+                leases.is_settled(*i) && r.covering_delegated_dir(*i, session) == Ok(None)
+            };
             if inodes.is_empty() || !inodes.iter().all(may_keep) {
                 return Ok(None);
             }
             let lease = leases.grant(session, &inodes);
-            Ok(lease.map(|lease| Changed { lease, attrs, entry }))
+            Ok(lease.map(|lease| CacheUpdate { lease, attrs, entry }))
         });
         read.ok()?.ok()?
     }
@@ -420,8 +426,10 @@ impl Service {
     /// S3 permissions.
     async fn prepare_mutation(self: &Arc<Self>, session: SessionId, op: &Op) -> FsResult<()> {
         let touches = op.touches();
-        let (_, there) =
-            tokio::try_join!(self.inode_at(touches.removes), self.inode_at(touches.adds))?;
+        let (_, there) = tokio::try_join!(
+            self.inode_at(touches.removed_name),
+            self.inode_at(touches.added_name)
+        )?;
         if self.objects.conditions().delete_denied
             && self.voter.peek(|_, r| r.needs_delete(&touches)).map_err(fs_error)?
         {
@@ -430,22 +438,22 @@ impl Service {
         // After another cluster has taken the bucket, only new files and opens that would change
         // the bucket are refused. Open files keep working, so that their data can be copied out.
         if self.objects.ownership.is_lost()
-            && (touches.grows || touches.opens)
+            && (touches.grows_metadata || touches.needs_s3_check)
             && self.voter.peek(|_, r| r.changes_bucket(session, op)).map_err(fs_error)??
         {
             return Err(FsError::NotPermitted(BUCKET_LOST_MESSAGE.into()));
         }
-        if touches.grows && there.is_none() || op.inline_data().is_some() {
+        if touches.grows_metadata && there.is_none() || op.inline_data().is_some() {
             self.check_disk_has_space()?;
         }
-        if let Some(inode) = touches.inode.or(there).filter(|_| touches.opens) {
+        if let Some(inode) = touches.inode.or(there).filter(|_| touches.needs_s3_check) {
             self.refresh_for_open(inode).await?;
         }
         Ok(())
     }
 
     /// The inode at a name. Asks S3 if the state machine doesn't know the name.
-    async fn inode_at(self: &Arc<Self>, place: Option<Place<'_>>) -> FsResult<Option<InodeId>> {
+    async fn inode_at(self: &Arc<Self>, place: Option<NameInDir<'_>>) -> FsResult<Option<InodeId>> {
         match place {
             Some(place) => self.ensure_name_known(place.dir, place.name).await,
             None => Ok(None),
@@ -468,7 +476,10 @@ impl Service {
     /// Loads the attributes or the listing that the state machine has asked for with `Again`.
     async fn load_missing_from_s3(self: &Arc<Self>, op: &Op, reason: &str) -> FsResult<()> {
         let touches = op.touches();
-        let named = tokio::try_join!(self.inode_at(touches.removes), self.inode_at(touches.adds))?;
+        let named = tokio::try_join!(
+            self.inode_at(touches.removed_name),
+            self.inode_at(touches.added_name)
+        )?;
         let inodes: Vec<InodeId> =
             touches.inode.into_iter().chain(named.0).chain(named.1).collect();
         if reason == why::ATTRIBUTES {

@@ -7,7 +7,7 @@ use crate::nodes::liveness::LastHeartbeat;
 use crate::nodes::tally::ReportingProcess;
 use crate::service::Service;
 use ebb_dataplane_protocol::replica::MembershipRequests;
-use ebb_metaplane_protocol::admin::Totals;
+use ebb_metaplane_protocol::admin::RequestTotals;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, NodeCall, NodeReply};
 use ebb_rpc::awake::Instant;
 use ebb_voter::raft::clock;
@@ -22,7 +22,9 @@ impl Service {
                 };
                 let node = node?;
                 self.nodes.liveness.record_registration(node, boot);
-                self.nodes.cluster_counters.report(ReportingProcess::Node(boot), Totals::default());
+                self.nodes
+                    .cluster_counters
+                    .report(ReportingProcess::Node(boot), RequestTotals::default());
                 self.wakes.pg_releases.notify_one();
                 let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
                 tracing::info!(%node, "a data node registered");
@@ -40,10 +42,10 @@ impl Service {
                 s3_requests,
                 s3_failing,
                 upload_steps,
-                day,
+                wall_clock,
                 sessions,
             } => {
-                let clock_ahead_ms = (day.0 - clock::wall_clock().0) / 1_000_000;
+                let clock_ahead_ms = (wall_clock.0 - clock::wall_clock().0) / 1_000_000;
                 // The lease must be recorded before the cluster map is read. Then a later decision
                 // to replace the node waits for this lease to end. And if that decision is being
                 // made now, and isn't in the map yet, the node gets no lease (R23).
@@ -59,15 +61,16 @@ impl Service {
                     .map_err(fs_error)??;
                 let stop = known != Some(boot);
                 if !stop {
-                    self.nodes
-                        .cluster_counters
-                        .report(ReportingProcess::Node(boot), Totals::of(&stats, s3_requests));
+                    self.nodes.cluster_counters.report(
+                        ReportingProcess::Node(boot),
+                        RequestTotals::of(&stats, s3_requests),
+                    );
                     let asks = requests != MembershipRequests::default();
                     let at = Instant::now();
                     let heard = LastHeartbeat {
                         recorded_at: at,
                         latest_arrival_at: at,
-                        is_in_memory: map.is_in_memory(node),
+                        is_in_memory: map.is_memory_node(node),
                         boot_id: boot,
                         map_version,
                         stats,
@@ -91,7 +94,7 @@ impl Service {
                 }
                 let map = (map.version > map_version).then_some(map);
                 let lease_ms = if leased && !stop { self.config.timings.lease_ms } else { 0 };
-                Ok(NodeReply::Lease { lease_ms, map, stop, sessions })
+                Ok(NodeReply::Lease { lease_ms, map, must_stop: stop, sessions })
             }
         }
     }

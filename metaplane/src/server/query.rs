@@ -46,7 +46,7 @@ impl Service {
             {
                 Ok(opened)
             }
-            Query::Lookup { parent, name, ahead: ahead @ 1.. }
+            Query::Lookup { parent, name, prefetch: ahead @ 1.. }
                 if let Some(page) =
                     self.look_up_with_prefetch(session, *parent, name, *ahead).await? =>
             {
@@ -83,7 +83,7 @@ impl Service {
                     (attr, None) => QueryReply::Attr(attr),
                 })
             }
-            Query::Compare(inode) => {
+            Query::CompareWithS3(inode) => {
                 Box::pin(self.objects.compare_file_with_s3(*inode)).await?;
                 Ok(QueryReply::Attr(self.attr(*inode).await?))
             }
@@ -95,11 +95,11 @@ impl Service {
                     // A file's locks move with the file to another metadata shard. So if the file
                     // has moved or is moving, the client gets that error, not "unlocked".
                     Err(e @ (FsError::Elsewhere { .. } | FsError::Again { .. })) => Err(e),
-                    _ => r.locked(session, *inode, lock),
+                    _ => r.conflicting_lock(session, *inode, lock),
                 });
                 Ok(QueryReply::Locked(read.await.map_err(fs_error)??))
             }
-            Query::Closing(inode) => {
+            Query::AnnounceClose(inode) => {
                 let holder = self.voter.peek(|_, r| r.holder_of(session)).map_err(fs_error)??;
                 let user = holder.map_or(UserId::OPERATOR, |holder| holder.user);
                 self.lock_waits.record_close(user, session, *inode);
@@ -113,7 +113,7 @@ impl Service {
                 let page = self.voter.read(|_, r| r.handles(session, *after)).await;
                 Ok(QueryReply::Handles(page.map_err(fs_error)??))
             }
-            Query::Held(inode) => Box::pin(self.query_cached_bytes(*inode)).await,
+            Query::BytesOnNodes(inode) => Box::pin(self.query_cached_bytes(*inode)).await,
             Query::Fetch(inode, ahead) => self.fetch(session, *inode, None, ahead, None).await,
             Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit } => {
                 let with_attrs = matches!(query, Query::ReadDir { .. });
@@ -193,7 +193,8 @@ impl Service {
     }
 
     fn is_in_delegation_of_another(&self, session: SessionId, inode: InodeId) -> FsResult<bool> {
-        let covering = self.voter.peek(|_, r| r.covering(inode, session)).map_err(fs_error)?;
+        let covering =
+            self.voter.peek(|_, r| r.covering_delegated_dir(inode, session)).map_err(fs_error)?;
         Ok(matches!(covering, Ok(Some(dir)) if dir != inode))
     }
 
@@ -204,7 +205,7 @@ impl Service {
         inode: InodeId,
     ) -> FsResult<(Attr, Option<Lease>)> {
         match inode {
-            _ if self.shard.has_part_of(inode) => {
+            _ if self.shard.has_only_part_of(inode) => {
                 Ok((Box::pin(self.root_dir_attrs(session)).await?.0, None))
             }
             _ => self.attr_in_this_shard(session, inode).await,
@@ -222,8 +223,11 @@ impl Service {
         for _ in 0..S3_ROUNDS_PER_QUERY_MAX {
             let read = self.voter.read(|_, r| -> FsResult<_> {
                 let (attr, due) = self.attr_for_client(r, inode)?;
-                let covering =
-                    if session == NO_SESSION { None } else { r.covering(inode, session)? };
+                let covering = if session == NO_SESSION {
+                    None
+                } else {
+                    r.covering_delegated_dir(inode, session)?
+                };
                 let is_top = covering == Some(inode) && !r.is_delegated_with_parent(inode)?;
                 let lease = covering.map_or_else(|| self.lease(session, &[inode]), |_| None);
                 Ok((attr, due, lease, covering.map(|dir| (dir, is_top))))
@@ -408,7 +412,7 @@ impl Service {
         let (mut passed, mut has_listed, mut refused) = (after.to_vec(), false, Vec::new());
         let mut has_recalled = false;
         for _ in 0..S3_PAGES_PER_READDIR_MAX {
-            let compared = self.objects.is_recently_compared(dir);
+            let is_checked_against_s3 = self.objects.is_recently_compared(dir);
             // The delegation is checked in the same read of the state as the page. Between two
             // reads, another session could get the delegation and add names that the page lacks.
             let (page, origin, held, changing, lease) = self
@@ -430,7 +434,7 @@ impl Service {
                         let inodes = known().map(|e| e.attr.inode).chain([dir]);
                         lease = self.lease_page(session, inodes);
                     }
-                    Ok((page, r.directory_origin(dir)?, held, changing, lease))
+                    Ok((page, r.prefix_and_listing_state(dir)?, held, changing, lease))
                 })
                 .await
                 .map_err(fs_error)??;
@@ -471,7 +475,12 @@ impl Service {
                 return Ok(match lease {
                     Some(lease) => {
                         self.objects.include_in_scans(dir, &entries);
-                        QueryReply::LeasedPage(LeasedPage { entries, end, lease, compared })
+                        QueryReply::LeasedPage(LeasedPage {
+                            entries,
+                            end,
+                            lease,
+                            is_checked_against_s3,
+                        })
                     }
                     None => QueryReply::Page { entries, end },
                 });

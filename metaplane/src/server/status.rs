@@ -4,7 +4,9 @@ use crate::base::fs_error;
 use crate::nodes::tally::ReportingProcess;
 use crate::service::Service;
 use ebb_dataplane_protocol::stats::SLOW_SYNC_MS;
-use ebb_metaplane_protocol::admin::{CutOff, GroupStates, NodeStatus, Totals, VoterRole};
+use ebb_metaplane_protocol::admin::{
+    NodeStatus, PgStateCounts, RequestTotals, UnreachableNode, VoterRole,
+};
 use ebb_metaplane_protocol::shards::ShardCounts;
 use ebb_metaplane_protocol::{ClusterStatus, FsResult};
 use ebb_voter::raft::clock::{now, wall_clock};
@@ -60,7 +62,7 @@ fn single_voter_warning(copies: u8, voters: usize) -> Option<String> {
 }
 
 /// Returns the status warning for a data node whose lease has ended.
-fn expired_node_warning(c: &CutOff, groups: usize) -> String {
+fn expired_node_warning(c: &UnreachableNode, groups: usize) -> String {
     let since = c.since_ms / 1000;
     let node = c.node;
     match c.waiting.len() {
@@ -84,12 +86,12 @@ impl Service {
 
     /// Returns the request counters summed over the whole cluster. `others` has the counts of the
     /// other metadata shards.
-    fn cluster_totals(&self, others: &[ShardCounts]) -> Totals {
+    fn cluster_totals(&self, others: &[ShardCounts]) -> RequestTotals {
         for shard in others.iter().filter(|shard| shard.leader != self.voter_and_process_id()) {
             let source = ReportingProcess::Server(shard.leader.0, shard.leader.1);
-            self.nodes.cluster_counters.report(source, Totals::of(&[], shard.s3_requests));
+            self.nodes.cluster_counters.report(source, RequestTotals::of(&[], shard.s3_requests));
         }
-        self.nodes.cluster_counters.sum(Totals::of(&[], self.objects.bucket.requests()))
+        self.nodes.cluster_counters.sum(RequestTotals::of(&[], self.objects.bucket.requests()))
     }
 
     /// The warning with the latest error, if the last S3 request of some server has failed.
@@ -223,17 +225,17 @@ impl Service {
             counters.push((name.to_owned(), value.load(Ordering::Relaxed)));
         }
         counters.push(("log_entries".into(), self.voter.last_log_index()));
-        counters.push(("notices_pending".into(), counts.notices));
+        counters.push(("notices_pending".into(), counts.primary_notices));
         // Unlinked files that a session may have open. At most one page of them is counted.
         counters.push(("lingering_files".into(), self.count_unlinked_leased_files()?));
-        counters.push(("moves_pending".into(), counts.moves));
+        counters.push(("moves_pending".into(), counts.dir_renames));
         counters.push(("dirty_bytes".into(), self.nodes.liveness.dirty_bytes()));
         counters.push(("meta_disk_full".into(), self.disk_space.is_nearly_full().into()));
         counters.push(("bucket_lost".into(), self.objects.ownership.is_lost().into()));
         counters.push(("shards_silent".into(), are_shards_silent.into()));
         let wake_wanted = self.nodes.should_start_nodes(&map) || is_wanted_elsewhere;
         let bucket = &self.config.bucket;
-        let groups = GroupStates::of(&map, replicas);
+        let groups = PgStateCounts::of(&map, replicas);
         if groups.degraded > 0 && self.nodes.liveness.dirty_bytes() > 0 {
             warnings.push(format!(
                 "{} groups have too few complete copies of data that S3 doesn't have yet",

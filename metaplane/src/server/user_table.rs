@@ -6,7 +6,7 @@ use crate::service::Service;
 use ebb_dataplane_protocol::token::Token;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
 use ebb_metaplane_protocol::rights::Rights;
-use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, of_key, unexpected};
+use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, shard_of_key, unexpected};
 use ebb_metaplane_protocol::user_table::{Change, Volume, VolumeStatus};
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use ebb_voter::raft::clock;
@@ -29,9 +29,11 @@ impl Service {
             return Err(FsError::NotPermitted(why.into()));
         }
         if let Change::CreateVolume { path, .. } = change {
-            match of_key(path, self.shard.count) {
+            match shard_of_key(path, self.shard.count) {
                 0 => self.check_volume_root(path).await?,
-                shard => drop(self.ask_shard(shard, ShardCall::CheckBorder(path.clone())).await?),
+                shard => drop(
+                    self.ask_shard(shard, ShardCall::CheckNoHardLinksCross(path.clone())).await?,
+                ),
             }
         }
         {
@@ -41,7 +43,7 @@ impl Service {
             }
             let before = self.user_table()?;
             let table =
-                before.changed(change, (clock::wall_clock().0 / 1_000_000).unsigned_abs())?;
+                before.with_change(change, (clock::wall_clock().0 / 1_000_000).unsigned_abs())?;
             if table.version != before.version {
                 let (table, after) = (Box::new(table), Some(before.version));
                 self.submit_internal(Command::SetUserTable { user_table: table, after }).await?;
@@ -70,7 +72,7 @@ impl Service {
         loop {
             let found = self
                 .voter
-                .step(|_, r| r.link_across(path, &mut from, HARD_LINKS_PER_STATE_READ))
+                .step(|_, r| r.find_link_across_path(path, &mut from, HARD_LINKS_PER_STATE_READ))
                 .await;
             if let Some(link) = found.map_err(fs_error)?? {
                 return Err(FsError::Invalid(format!(
@@ -94,8 +96,8 @@ impl Service {
         if table.version == 0 {
             return Ok(());
         }
-        let mut all = self.voter.peek(|_, r| r.holders()).map_err(fs_error)??;
-        all.retain(|(_, holder, _)| table.has_lost(holder));
+        let mut all = self.voter.peek(|_, r| r.token_sessions()).map_err(fs_error)??;
+        all.retain(|(_, holder, _)| table.has_lost_right_since(holder));
         self.end_sessions(all.into_iter().map(|(session, ..)| session).collect()).await
     }
 
@@ -119,8 +121,8 @@ impl Service {
         rights: Option<&Rights>,
     ) -> FsResult<Vec<VolumeStatus>> {
         let mut uses = self.voter.read(|_, r| r.volume_uses()).await.map_err(fs_error)??;
-        for reply in self.ask_other_shards(&ShardCall::Uses).await? {
-            let ShardReply::Uses(theirs) = reply else { return unexpected(&reply) };
+        for reply in self.ask_other_shards(&ShardCall::VolumeUsage).await? {
+            let ShardReply::VolumeUsage(theirs) = reply else { return unexpected(&reply) };
             uses.extend(theirs);
         }
         let uses: HashMap<_, _> = uses.into_iter().map(|used| (used.id, used)).collect();
@@ -128,8 +130,9 @@ impl Service {
         let name = |id: UserId| table.user_of(id).map(|user| user.name.clone());
         let status = |volume: &Volume| {
             let is_shown = |id| {
-                rights
-                    .is_none_or(|r| r.everywhere.is_some() || [volume.owner, id].contains(&r.user))
+                rights.is_none_or(|r| {
+                    r.right_everywhere.is_some() || [volume.owner, id].contains(&r.user)
+                })
             };
             let shares = volume.shares.iter().filter(|(id, _)| is_shown(*id));
             let used = uses.get(&volume.id);
@@ -182,7 +185,8 @@ impl Service {
         let uses: HashMap<_, _> = uses.into_iter().map(|used| (used.id, used.counted)).collect();
         let mut result = Ok(());
         for Volume { id, path, .. } in &table.volumes {
-            if of_key(path, self.shard.count) == self.shard.own && uses.get(id) != Some(&true) {
+            if shard_of_key(path, self.shard.count) == self.shard.own && uses.get(id) != Some(&true)
+            {
                 result = result.and(match self.attr_at_path(path).await {
                     Ok(dir) => self.objects.list_subtree(dir.inode).await,
                     Err(e) => Err(e),

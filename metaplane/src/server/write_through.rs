@@ -12,8 +12,8 @@ use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::admin::FlushReport;
 use ebb_metaplane_protocol::rights::Rights;
-use ebb_metaplane_protocol::touches::Place;
-use ebb_metaplane_protocol::xattr::DURABILITY;
+use ebb_metaplane_protocol::touches::NameInDir;
+use ebb_metaplane_protocol::xattr::DURABILITY_XATTR;
 use ebb_metaplane_protocol::{
     FileKind, FsError, FsResult, Op, Query, QueryReply, Request, Response,
 };
@@ -129,7 +129,7 @@ impl Service {
         session: SessionId,
         op: &Op,
     ) -> FsResult<bool> {
-        let Some(Place { dir, .. }) = op.touches().removes else { return Ok(false) };
+        let Some(NameInDir { dir, .. }) = op.touches().removed_name else { return Ok(false) };
         let Some(mut shard) = self.rename_source_shard(op)? else {
             return Ok(self.is_write_through(dir));
         };
@@ -156,12 +156,13 @@ impl Service {
         left_write_through: bool,
     ) -> FsResult<()> {
         if let Op::SetXattr { inode, name, .. } = op
-            && name == DURABILITY
+            && name == DURABILITY_XATTR
         {
             Box::pin(self.wait_for_queued_changes(*inode)).await?;
         }
         // Creating a file doesn't wait for S3: the new file is uploaded when it is closed.
-        let adds = op.touches().adds.filter(|_| !matches!(op, Op::Create { .. } | Op::Publish(_)));
+        let adds =
+            op.touches().added_name.filter(|_| !matches!(op, Op::Create { .. } | Op::Publish(_)));
         if !left_write_through && !adds.is_some_and(|place| self.is_write_through(place.dir)) {
             return Ok(());
         }
@@ -177,7 +178,11 @@ impl Service {
 
     async fn flush_entries_of_op(self: &Arc<Self>, op: &Op) -> FsResult<()> {
         let touches = op.touches();
-        for place in touches.adds.into_iter().chain(touches.removes.filter(|_| touches.exchanges)) {
+        for place in touches
+            .added_name
+            .into_iter()
+            .chain(touches.removed_name.filter(|_| touches.exchanges_names))
+        {
             let found = self.voter.peek(|_, r| r.lookup_state(place.dir, place.name));
             if let LookupState::Found { attr, .. } = found.map_err(fs_error)?? {
                 if touches.is_rename() && attr.kind == FileKind::Directory {
@@ -186,7 +191,7 @@ impl Service {
                 self.flush_subtree_or_fail(attr.inode).await?;
             }
         }
-        match touches.removes {
+        match touches.removed_name {
             Some(_) if self.rename_source_shard(op)?.is_some() => {
                 let mut report = FlushReport::default();
                 self.finish_deletes_elsewhere(self.voter.leading_term(), &mut report).await?;
@@ -197,14 +202,14 @@ impl Service {
             Some(place) => self.delete_objects_of_name(place).await?,
             None => {}
         }
-        if let Some(place) = touches.adds.filter(|_| touches.exchanges) {
+        if let Some(place) = touches.added_name.filter(|_| touches.exchanges_names) {
             self.delete_objects_of_name(place).await?;
         }
         Ok(())
     }
 
     /// Returns when the objects of a removed name are deleted.
-    async fn delete_objects_of_name(self: &Arc<Self>, place: Place<'_>) -> FsResult<()> {
+    async fn delete_objects_of_name(self: &Arc<Self>, place: NameInDir<'_>) -> FsResult<()> {
         let prefix = match self.voter.peek(|_, r| r.prefix_of(place.dir)).map_err(fs_error)? {
             Ok(prefix) => prefix,
             // The directory has been removed meanwhile. Nothing is left to wait for here, because

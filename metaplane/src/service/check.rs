@@ -1,7 +1,7 @@
 //! The running check of the namespace, and its findings that wait to be fetched. `server/check.rs`
 //! begins it and answers its caller.
 
-use ebb_metaplane_protocol::check::{BATCH_MAX, CheckProgress, Finding};
+use ebb_metaplane_protocol::check::{CheckProgress, FINDINGS_PER_CALL_MAX, Finding};
 use ebb_namespace::{Check, Reader};
 use ebb_rpc::awake::Instant;
 use ebb_voter::raft::kv::FrozenState;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Most findings that wait to be fetched.
-const UNFETCHED_FINDINGS_MAX: usize = 10 * BATCH_MAX;
+const UNFETCHED_FINDINGS_MAX: usize = 10 * FINDINGS_PER_CALL_MAX;
 /// A check that no client asked for in this time ends.
 const FSCK_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -61,7 +61,7 @@ impl FsckRun {
             let capacity = UNFETCHED_FINDINGS_MAX
                 .saturating_sub(state.progress.findings.len())
                 .min(found.len());
-            state.progress.unnamed += (found.len() - capacity) as u64;
+            state.progress.omitted_findings += (found.len() - capacity) as u64;
             state.progress.findings.extend(found.drain(..).take(capacity));
             state.progress.checked = check.checked();
             let over = match step {

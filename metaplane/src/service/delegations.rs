@@ -1,7 +1,7 @@
 //! The directories that `server/delegations.rs` must not delegate for now (PROTOCOL R49).
 
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::batch::ALL;
+use ebb_metaplane_protocol::batch::ALL_DELEGATIONS;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -11,8 +11,8 @@ const PAUSE_ALL_FOR: Duration = Duration::from_millis(250);
 /// Most directories in [`DelegationBackoff`]. When there are more, all are forgotten.
 const SHARED_MAX: usize = 65_536;
 
-/// The directories that are not delegated for now, each with the end of that time. [`ALL`] stands
-/// for all directories.
+/// The directories that are not delegated for now, each with the end of that time.
+/// [`ALL_DELEGATIONS`] stands for all directories.
 #[derive(Default)]
 pub(crate) struct DelegationBackoff(Mutex<HashMap<InodeId, Instant>>);
 
@@ -32,11 +32,11 @@ impl DelegationBackoff {
     /// Stops new delegations for a moment. Otherwise a call that waits for a whole tree might never
     /// run: while a client fills the tree, some directory in it is always delegated.
     pub(crate) fn pause(&self) {
-        self.add(ALL, PAUSE_ALL_FOR);
+        self.add(ALL_DELEGATIONS, PAUSE_ALL_FOR);
     }
 
     pub(crate) fn has(&self, dir: InodeId) -> bool {
         let all = self.all();
-        all.get(&dir).max(all.get(&ALL)).is_some_and(|until| Instant::now() < *until)
+        all.get(&dir).max(all.get(&ALL_DELEGATIONS)).is_some_and(|until| Instant::now() < *until)
     }
 }

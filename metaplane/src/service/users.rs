@@ -2,7 +2,7 @@
 //! (R122, R123). `leader/users.rs` updates the counts once a second.
 
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
-use ebb_metaplane_protocol::lock::{END_OWNER, LockMode};
+use ebb_metaplane_protocol::lock::{APPEND_LOCK_OWNER, LockMode};
 use ebb_metaplane_protocol::{FsError, FsResult, Op};
 use ebb_namespace::{SessionRecords, quota_account};
 use ebb_rpc::awake::Instant;
@@ -85,12 +85,14 @@ impl UserResources {
             // An unlock may add a record, too: in the middle of a range, it splits the range.
             Op::Lock { lock, .. }
                 if (lock.mode, lock.start, lock.end) != (LockMode::Unlock, 0, u64::MAX)
-                    && lock.owner != END_OWNER
+                    && lock.owner != APPEND_LOCK_OWNER
                     && self.record_counts(user).locks >= LOCKS_PER_USER_MAX =>
             {
                 Err(FsError::NoLocks)
             }
-            _ if op.opens() && self.record_counts(user).handles >= HANDLES_PER_USER_MAX => {
+            _ if op.may_open_handle()
+                && self.record_counts(user).handles >= HANDLES_PER_USER_MAX =>
+            {
                 Err(FsError::NotPermitted("this user has too many open files".into()))
             }
             _ => Ok(()),

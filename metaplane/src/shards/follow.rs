@@ -8,7 +8,7 @@ use crate::base::{StopSignal, fs_error};
 use crate::service::Service;
 use ebb_dataplane_protocol::{MapVersion, SessionId};
 use ebb_metaplane_protocol::command::ShardCommand;
-use ebb_metaplane_protocol::shards::{Followed, ShardCall, ShardReply, unexpected};
+use ebb_metaplane_protocol::shards::{FirstShardState, ShardCall, ShardReply, unexpected};
 use ebb_metaplane_protocol::user_table::UserTable;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use std::sync::Arc;
@@ -35,7 +35,7 @@ impl Service {
         &self,
         have: MapVersion,
         table_version: u64,
-    ) -> FsResult<Followed> {
+    ) -> FsResult<FirstShardState> {
         let until = Instant::now() + FOLLOW_LONG_POLL_TIME;
         let is_newer = |r: ebb_namespace::Reader<'_>| -> FsResult<bool> {
             Ok(r.map_version()? > have || r.user_table_version()? > table_version)
@@ -46,21 +46,21 @@ impl Service {
         let read = self.voter.read(|_, r| -> FsResult<_> { Ok((r.map()?, r.counts()?)) });
         let (map, counts) = read.await.map_err(fs_error)??;
         let present = self.user_table()?;
-        Ok(Followed {
+        Ok(FirstShardState {
             user_table: (present.version > table_version).then(|| Arc::unwrap_or_clone(present)),
             incarnation: map.incarnation,
             map: (map.version > have).then_some(map),
             owns_bucket: self.objects.owns_bucket(),
-            pressed: self.nodes.liveness.is_under_pressure(),
+            is_dirty_space_short: self.nodes.liveness.is_under_pressure(),
             is_memory_short: self.flusher.is_memory_short(),
             nodes: (counts.desired_nodes, counts.wake_nodes),
         })
     }
 
-    async fn send_follow_request(&self, have: MapVersion) -> FsResult<Followed> {
+    async fn send_follow_request(&self, have: MapVersion) -> FsResult<FirstShardState> {
         let table_version = self.voter.peek(|_, r| r.user_table_version()).map_err(fs_error)??;
         match self.ask_shard(0, ShardCall::Follow(have, table_version)).await? {
-            ShardReply::Followed(followed) => Ok(*followed),
+            ShardReply::FirstShardState(followed) => Ok(*followed),
             other => unexpected(&other),
         }
     }
@@ -75,24 +75,25 @@ impl Service {
 
     /// Formats the state of a new shard with the first shard's settings.
     pub(crate) async fn format_shard(&self) -> FsResult<()> {
-        let Followed { map, user_table: table, incarnation, nodes, .. } =
+        let FirstShardState { map, user_table: table, incarnation, nodes, .. } =
             self.send_follow_request(MapVersion(0)).await?;
         let Some(map) = map else { return Err(ebb_namespace::again("no map in metadata shard 0")) };
         // Registers this Raft group as the owner of this shard number. That fails if another Raft
         // group has already registered, because its servers were configured with other initial
         // voters.
-        self.ask_shard(0, ShardCall::Found(self.shard.own, self.voter.raft_group_name())).await?;
-        self.submit_internal(Command::Shard(ShardCommand::Be(self.shard))).await?;
+        self.ask_shard(0, ShardCall::RegisterShard(self.shard.own, self.voter.raft_group_name()))
+            .await?;
+        self.submit_internal(Command::Shard(ShardCommand::SetShardIdentity(self.shard))).await?;
         self.copy_user_table(table).await?;
         let format = Command::Format {
             cluster: self.cluster,
             pg_count: map.pg_count().per_pool(),
             incarnation,
-            backed: true,
+            lists_root_from_s3: true,
             access: self.objects.root_access_settings(),
         };
         self.submit_internal(format).await?;
-        let follow = ShardCommand::Follow { map: Some(map), nodes };
+        let follow = ShardCommand::CopyClusterState { map: Some(map), nodes };
         self.submit_internal(Command::Shard(follow)).await.map(drop)
     }
 
@@ -125,8 +126,14 @@ impl Service {
         });
         let (version, incarnation, known) = read.map_err(fs_error)??;
         let asked = Instant::now();
-        let Followed {
-            map, user_table: table, nodes, pressed, is_memory_short, owns_bucket, ..
+        let FirstShardState {
+            map,
+            user_table: table,
+            nodes,
+            is_dirty_space_short,
+            is_memory_short,
+            owns_bucket,
+            ..
         } = match self.send_follow_request(version).await? {
             followed if followed.incarnation == incarnation => followed,
             other => {
@@ -142,14 +149,15 @@ impl Service {
         self.copy_user_table(table).await?;
         self.access.record_user_table_fetch(asked);
         if map.is_some() || nodes != known {
-            self.submit_internal(Command::Shard(ShardCommand::Follow { map, nodes })).await?;
+            self.submit_internal(Command::Shard(ShardCommand::CopyClusterState { map, nodes }))
+                .await?;
             // The cluster map may have new primaries, so this wakes the loops whose calls to the
             // old primaries failed.
             self.wakes.notices_pending.notify_one();
             self.wakes.flush_due.notify_one();
         }
-        self.nodes.liveness.record_pressure(pressed, is_memory_short);
-        if pressed {
+        self.nodes.liveness.record_pressure(is_dirty_space_short, is_memory_short);
+        if is_dirty_space_short {
             self.wakes.flush_due.notify_one();
         }
         let term = self.voter.leading_term().filter(|_| owns_bucket).unwrap_or(0);

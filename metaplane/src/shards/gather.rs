@@ -3,7 +3,9 @@
 use crate::base::fs_error;
 use crate::service::Service;
 use ebb_dataplane_protocol::{InodeId, PgId};
-use ebb_metaplane_protocol::shards::{ShardCall, ShardCounts, ShardReply, of_inode, unexpected};
+use ebb_metaplane_protocol::shards::{
+    ShardCall, ShardCounts, ShardReply, shard_of_inode, unexpected,
+};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, FsResult, Request, Response};
 use ebb_namespace::MachineCounts;
 use futures::future::join_all;
@@ -139,7 +141,7 @@ impl Service {
             _ => return Ok(None),
         };
         if inode != InodeId::ROOT {
-            let shard = of_inode(inode, self.shard.count);
+            let shard = shard_of_inode(inode, self.shard.count);
             return if shard == self.shard.own { Ok(None) } else { ask(shard).await.map(Some) };
         }
         let others = join_all(self.shard.others().map(ask)).await;

@@ -41,17 +41,17 @@ impl Service {
     pub(crate) async fn answer_shard(self: &Arc<Self>, call: ShardCall) -> FsResult<ShardReply> {
         let done = |_| ShardReply::Done;
         Ok(match call {
-            ShardCall::Follow(map, table_version) => ShardReply::Followed(Box::new(
+            ShardCall::Follow(map, table_version) => ShardReply::FirstShardState(Box::new(
                 self.answer_follow_request(map, table_version).await?,
             )),
             ShardCall::Hours => ShardReply::Hours(self.shard_billing_lines().await?),
             ShardCall::StoreHours => {
                 self.store_billing_hours(None).await.map(|()| ShardReply::Done)?
             }
-            ShardCall::Uses => {
-                ShardReply::Uses(self.voter.read(|_, r| r.volume_uses()).await.map_err(fs_error)??)
-            }
-            ShardCall::CheckBorder(path) => {
+            ShardCall::VolumeUsage => ShardReply::VolumeUsage(
+                self.voter.read(|_, r| r.volume_uses()).await.map_err(fs_error)??,
+            ),
+            ShardCall::CheckNoHardLinksCross(path) => {
                 self.check_volume_root(&path).await.map(|()| ShardReply::Done)?
             }
             ShardCall::Session(session) => {
@@ -72,8 +72,8 @@ impl Service {
                 let open = Command::Shard(ShardCommand::OpenPool(pool));
                 self.submit_internal(open).await.map(done)?
             }
-            ShardCall::Found(shard, group) => {
-                let found = Command::Shard(ShardCommand::Found(shard, group));
+            ShardCall::RegisterShard(shard, group) => {
+                let found = Command::Shard(ShardCommand::RegisterShard(shard, group));
                 self.submit_internal(found).await.map(done)?
             }
             ShardCall::Voters => ShardReply::Voters(self.shard_voters().await?),
@@ -95,11 +95,13 @@ impl Service {
                 let sequence = self.voter.read(|_, r| r.sequence()).await;
                 ShardReply::Number(sequence.map_err(fs_error)??)
             }
-            ShardCall::Held(groups) => {
+            ShardCall::GroupsAwaitingLostMember(groups) => {
                 let read = self.voter.read(|_, r| -> FsResult<Vec<_>> {
                     let mut held = Vec::new();
-                    for (pg, cut_off) in groups {
-                        held.extend((!r.may_replace_member(pg, cut_off)?).then_some(pg));
+                    for (pg, applied_count_at_lease_end) in groups {
+                        held.extend(
+                            (!r.may_replace_member(pg, applied_count_at_lease_end)?).then_some(pg),
+                        );
                     }
                     Ok(held)
                 });
@@ -111,9 +113,9 @@ impl Service {
             ShardCall::Spill(inodes) => {
                 ShardReply::Number(self.flusher.spill_in_this_shard(inodes).await?)
             }
-            ShardCall::GiveUpJobFiles(node, cut_off, map) => {
+            ShardCall::GiveUpJobFiles(node, applied_count_at_lease_end, map) => {
                 self.wait_for_map(map).await?;
-                self.nodes.give_up_job_files(node, cut_off).await?;
+                self.nodes.give_up_job_files(node, applied_count_at_lease_end).await?;
                 ShardReply::Done
             }
             ShardCall::UnblockKey(inode, via) => {
@@ -126,9 +128,11 @@ impl Service {
                 });
                 ShardReply::Dirty(read.await.map_err(fs_error)??)
             }
-            ShardCall::Abandon { node, cut_off, map, yes } => {
+            ShardCall::Abandon { node, applied_count_at_lease_end, map, yes } => {
                 self.wait_for_map(map).await?;
-                ShardReply::Abandoned(self.nodes.give_up_data_on_node(node, cut_off, yes).await?)
+                ShardReply::Abandoned(
+                    self.nodes.give_up_data_on_node(node, applied_count_at_lease_end, yes).await?,
+                )
             }
             ShardCall::Counts => ShardReply::Counts(self.shard_counts().await?),
             ShardCall::ShutDown(down) => {
@@ -161,7 +165,7 @@ impl Service {
             }
             ShardCall::Decide(tx) => ShardReply::Decided(self.decide_rename(tx).await?),
             ShardCall::Messages(from, messages) => {
-                let released = messages.iter().filter_map(|m| m.fact.released());
+                let released = messages.iter().filter_map(|m| m.fact.released_key());
                 let released = released.map(str::to_owned).collect();
                 let take = Command::Shard(ShardCommand::TakeMessages(from, messages));
                 self.submit_internal(take).await?;
@@ -201,7 +205,7 @@ impl Service {
         match self.ask_shard(0, ShardCall::Session(session)).await? {
             ShardReply::Session(None) => Ok(false),
             ShardReply::Session(Some((client, label, holder))) => {
-                let admit = ShardCommand::Admit { session, client, label, holder };
+                let admit = ShardCommand::AdmitSession { session, client, label, holder };
                 self.submit_internal(Command::Shard(admit)).await?;
                 Ok(true)
             }

@@ -158,7 +158,7 @@ mod tests {
             mtime: Time(0),
             ctime: Time(0),
             etag: Default::default(),
-            is_implied: false,
+            is_implied_dir: false,
             generation: Generation(0),
             content: ContentId(0),
             lineage: Lineage(0),

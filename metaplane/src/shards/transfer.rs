@@ -44,8 +44,12 @@ impl Service {
     pub(crate) fn rename_source_shard(&self, op: &Op) -> FsResult<Option<u8>> {
         let touches = op.touches();
         let is_rename = self.shard.has_others() && touches.is_rename();
-        let Some(from) = touches.removes.filter(|_| is_rename) else { return Ok(None) };
-        match self.voter.peek(|_, r| r.has_place(from.dir, from.name)).map_err(fs_error)? {
+        let Some(from) = touches.removed_name.filter(|_| is_rename) else { return Ok(None) };
+        match self
+            .voter
+            .peek(|_, r| r.check_responsible_for_name(from.dir, from.name))
+            .map_err(fs_error)?
+        {
             Err(FsError::Elsewhere { shard, .. }) => Ok(Some(shard)),
             // The source is in this shard, or the lookup failed. The rename's Raft command reports
             // such a failure.
@@ -69,9 +73,9 @@ impl Service {
         }
         let Call { session, sequence, answered_below } = call;
         // An earlier attempt may have been decided, even under the last leader.
-        let read = self
-            .voter
-            .read(|_, s| -> FsResult<_> { Ok((s.remembered(session, sequence)?, s.sequence()?)) });
+        let read = self.voter.read(|_, s| -> FsResult<_> {
+            Ok((s.remembered_reply(session, sequence)?, s.sequence()?))
+        });
         let (known, begun) = read.await.map_err(fs_error)??;
         if let Some(decided) = known {
             return Ok(decided);
@@ -195,7 +199,7 @@ impl Service {
                 Err(FsError::Again { why, .. }) if begun.elapsed() < RENAME_PREPARE_WAIT_MAX => why,
                 Err(e) => return Err(e),
             };
-            if why == why::DELEGATED {
+            if why == why::DELEGATED_REASON {
                 self.withheld.pause();
                 for dir in directories()?.into_iter().chain([p.parent]) {
                     self.recall(dir, SessionId(0), SessionId(0))?;
@@ -257,7 +261,7 @@ impl Service {
 
     /// Loads the attributes of an inode and of everything below it.
     async fn hydrate_below(&self, inode: InodeId) -> FsResult<()> {
-        let due = self.voter.peek(|_, r| r.attributes_due(inode)).map_err(fs_error)??;
+        let due = self.voter.peek(|_, r| r.inodes_lacking_attrs(inode)).map_err(fs_error)??;
         self.objects.fetch_missing_attrs(due).await
     }
 
@@ -286,8 +290,10 @@ impl Service {
 
     async fn resolve_renames(&self) -> FsResult<()> {
         let old = Time(now().0.saturating_sub(ASK_FOR_OUTCOME_AFTER_NS));
-        let undecided =
-            self.voter.peek(|_, r| r.undecided(old, ITEMS_PER_ROUND_MAX)).map_err(fs_error)??;
+        let undecided = self
+            .voter
+            .peek(|_, r| r.undecided_transactions(old, ITEMS_PER_ROUND_MAX))
+            .map_err(fs_error)??;
         for (tx, Prepared { to, .. }) in undecided {
             match self.ask_shard(to, ShardCall::Decide(tx)).await {
                 Ok(ShardReply::Decided(committed)) => {
@@ -301,8 +307,10 @@ impl Service {
         }
         // Tells the source shards about all committed renames that are still recorded. Most of
         // those reports are already on their way, but a repeated report has no effect.
-        for (tx, source) in
-            self.voter.peek(|_, r| r.committed(ITEMS_PER_ROUND_MAX)).map_err(fs_error)??
+        for (tx, source) in self
+            .voter
+            .peek(|_, r| r.committed_transactions(ITEMS_PER_ROUND_MAX))
+            .map_err(fs_error)??
         {
             self.finish(source, tx, true, None).await;
         }

@@ -192,7 +192,7 @@ async fn objects_made_and_removed_outside_show_in_a_listed_directory() {
     // The same in a directory that was made here.
     let own = c.mkdir(ROOT, "own").await.expect("made").inode;
     c.create(own, "mine").await.expect("made");
-    assert_eq!(c.batch(1, vec![own]).await.delegated, [own]);
+    assert_eq!(c.batch(1, vec![own]).await.delegated_dirs, [own]);
     world.put("own/theirs", b"5").await;
     let query = Query::ReadDir { inode: own, after: Vec::new(), limit: 10 };
     let as_holder = Request::Query { session: c.session, query };

@@ -392,7 +392,7 @@ async fn flushes_during_writes_and_lost_replies_lose_nothing() {
         check(&world, path, content).await;
     }
     assert_eq!(world.keys().await, ["w0", "w1", "w2"], "no conflict was made up");
-    assert!(world.s3.faults().struck() > 0);
+    assert!(world.s3.faults().injected_count() > 0);
     nodes.stop().await;
     meta.stop().await;
 }
@@ -591,7 +591,7 @@ async fn a_flush_waits_for_a_key_that_is_busy() {
     faults.add(Fault::next(Operation::Put, 1, FaultKind::Delay { ms: 3_000 }).on_key("f"));
     fs.write_file(b"f", b"old", 0o600, OWNER).await.expect("written");
     c.admin(AdminCall::Flush { inode: ROOT, wait: false }).await.expect("begun");
-    until("the upload is in flight", || async { faults.struck() > 0 }).await;
+    until("the upload is in flight", || async { faults.injected_count() > 0 }).await;
     fs.write_file(b"g", b"new", 0o600, OWNER).await.expect("written");
     fs.rename(ROOT, b"g", ROOT, b"f", 0).await.expect("renamed over");
     let report = c.flush().await;

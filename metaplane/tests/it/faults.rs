@@ -140,7 +140,7 @@ async fn a_put_that_arrives_late_does_not_bring_a_removed_file_back() {
     c.touch(ROOT, "g").await;
     let flush = Client::open(client(&meta.address), 2).await;
     let flush = tokio::spawn(async move { flush.flush().await });
-    while world.s3.faults().struck() < 2 {
+    while world.s3.faults().injected_count() < 2 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     c.unlink(ROOT, "g").await.expect("removed");

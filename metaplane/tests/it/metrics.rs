@@ -48,7 +48,7 @@ async fn one_scrape_of_the_leader_has_the_stats_of_100_nodes() {
         let register = NodeCall::Register {
             name: String::new(),
             store: boot,
-            known_as: None,
+            stored_node_id: None,
             host: "127.0.0.1".into(),
             ports: (0..CORES).map(|core| 1 + n * CORES + core).collect(),
             capacity_bytes: 1 << 40,
@@ -67,7 +67,7 @@ async fn one_scrape_of_the_leader_has_the_stats_of_100_nodes() {
             s3_requests: Default::default(),
             s3_failing: false,
             upload_steps: 0,
-            day: Time(0),
+            wall_clock: Time(0),
             sessions: None,
         };
         call(beat).await;

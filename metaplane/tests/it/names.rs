@@ -144,8 +144,8 @@ async fn a_delegation_outlives_the_server_that_gave_it() {
     let holder = meta.session().await;
     let dir = holder.mkdir(ROOT, "d").await.expect("made").inode;
     holder.create(dir, "f").await.expect("made");
-    assert_eq!(holder.batch(1, vec![dir]).await.delegated, [dir]);
-    let lookup = || Query::Lookup { parent: dir, name: b"f".to_vec(), ahead: 0 };
+    assert_eq!(holder.batch(1, vec![dir]).await.delegated_dirs, [dir]);
+    let lookup = || Query::Lookup { parent: dir, name: b"f".to_vec(), prefetch: 0 };
     meta.stop().await;
     let meta = world.start(7, "meta").await;
     let other = meta.session().await;

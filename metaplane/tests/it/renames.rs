@@ -103,12 +103,12 @@ async fn a_rename_is_atomic_under_a_kill_at_any_step() {
                     Step::Before(_) => FaultKind::Delay { ms },
                     _ => FaultKind::DelayReply { ms },
                 };
-                let struck = world.s3.faults().struck();
+                let struck = world.s3.faults().injected_count();
                 let key = if op == Operation::Put { "b/" } else { "a/" };
                 world.s3.faults().add(Fault::next(op, 1, kind).on_key(format!("{key}{name}")));
                 c.admin(AdminCall::Flush { inode: ROOT, wait: false }).await.expect("begun");
                 let held = async {
-                    while world.s3.faults().struck() == struck {
+                    while world.s3.faults().injected_count() == struck {
                         tokio::time::sleep(Duration::from_millis(1)).await;
                     }
                 };

@@ -1,7 +1,7 @@
 //! Tests whether a person or the controller sets the number of data nodes.
 
 use crate::common::*;
-use ebb_metaplane_protocol::admin::Sizing;
+use ebb_metaplane_protocol::admin::SizingLimits;
 use ebb_metaplane_protocol::*;
 
 /// `ebb scale N` ends automatic sizing, whatever the controller asks for at the same moment.
@@ -11,13 +11,13 @@ async fn a_person_wins_against_the_controller() {
     let meta = world.start(7, "meta").await;
     let (person, controller) = (meta.session().await, meta.session().await);
     for round in 1..30 {
-        let sizing = Sizing { max: 9, ..Sizing::default() };
-        person.admin(AdminCall::Size(sizing)).await.expect("automatic");
+        let sizing = SizingLimits { max: 9, ..SizingLimits::default() };
+        person.admin(AdminCall::EnableAutoSizing(sizing)).await.expect("automatic");
         let resize = |nodes| AdminCall::Resize { nodes, reason: "it is busy".into() };
         controller.admin(resize(100 + round)).await.expect("the controller may");
         assert_eq!(person.status().await.desired_nodes, 100 + round);
         let (said, ..) = tokio::join!(
-            person.admin(AdminCall::SetDesired { nodes: round }),
+            person.admin(AdminCall::SetDesiredNodes { nodes: round }),
             controller.admin(resize(200)),
             controller.admin(resize(201)),
         );

@@ -34,7 +34,7 @@ impl Handler for FakeCore {
                     inode: i.inode,
                     generation: i.generation,
                     extents: Vec::new(),
-                    high_water: 0,
+                    written_end_offset: 0,
                 };
                 ControlReply::Sealed(items.into_iter().map(empty).collect())
             }
@@ -71,7 +71,7 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
     let register = NodeCall::Register {
         name: String::new(),
         store: 1,
-        known_as: None,
+        stored_node_id: None,
         host: "127.0.0.1".into(),
         ports: vec![port],
         capacity_bytes: 1 << 30,
@@ -99,7 +99,7 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
             s3_requests: Default::default(),
             s3_failing: false,
             upload_steps: 0,
-            day: Time(0),
+            wall_clock: Time(0),
         };
         let NodeReply::Lease { map: Some(map), .. } = call(beat).await else { panic!("no lease") };
         if map.pgs.iter().all(|g| g.members == to) {

@@ -180,16 +180,17 @@ async fn a_new_leader_changes_nothing_while_a_lease_of_the_old_one_lasts() {
     let mut running = start_all(&world, &configs).await;
     let c = client_of_all(&configs).await;
     let old = running[leader(&c).await].take().expect("runs");
-    let watch = SessionCall::Watch(c.session, lease::Watch { call: 1, ..Default::default() });
+    let watch =
+        SessionCall::Watch(c.session, lease::Watch { call_number: 1, ..Default::default() });
     let sent = Instant::now();
     let reply = c.meta.call(&Request::Session(watch), TIMEOUT).await.expect("a reply");
     let Response::Session(Ok(SessionReply::Watch(watch_reply))) = reply else {
         panic!("{reply:?}")
     };
-    assert_eq!(Duration::from_millis(watch_reply.lease_ms.into()), lease::LEASE);
+    assert_eq!(Duration::from_millis(watch_reply.lease_ms.into()), lease::CACHE_LEASE_DURATION);
     old.stop().await;
     c.mkdir(ROOT, "d").await.expect("made");
-    assert!(sent.elapsed() >= lease::LEASE, "changed after {:?}", sent.elapsed());
+    assert!(sent.elapsed() >= lease::CACHE_LEASE_DURATION, "changed after {:?}", sent.elapsed());
     for meta in running.into_iter().flatten() {
         meta.stop().await;
     }

@@ -17,12 +17,12 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Sends an administrative call to the metadata leader. Retries while the reply is `Again` (try
 /// again later), for at most `ADMIN_CALL_TIMEOUT`.
 pub async fn admin(meta: &MetaClient, call: AdminCall) -> Result<AdminReply, CliError> {
-    admin_within(meta, call, ADMIN_CALL_TIMEOUT).await
+    admin_call_with_timeout(meta, call, ADMIN_CALL_TIMEOUT).await
 }
 
 /// Sends an administrative call to the metadata leader. Retries while the reply is `Again` (try
 /// again later), for at most `timeout`.
-pub async fn admin_within(
+pub async fn admin_call_with_timeout(
     meta: &MetaClient,
     call: AdminCall,
     timeout: Duration,

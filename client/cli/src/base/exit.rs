@@ -62,7 +62,7 @@ impl CliError {
     }
     /// Creates the error for a command that stopped because it would lose data, or because its
     /// deadline passed (exit code 5).
-    pub fn unsafe_to_go_on(message: impl Into<String>) -> Self {
+    pub fn data_at_risk(message: impl Into<String>) -> Self {
         Self { message: message.into(), code: 5 }
     }
     /// Creates the error for wrong arguments that clap can't detect itself (exit code 2).
@@ -71,7 +71,7 @@ impl CliError {
     }
     /// Creates the error for a failed write to standard output. A closed pipe, as after `head`,
     /// gets exit code 0, so the command ends silently.
-    pub fn of_printing(e: &std::io::Error) -> Self {
+    pub fn from_stdout_error(e: &std::io::Error) -> Self {
         let code = u8::from(e.kind() != std::io::ErrorKind::BrokenPipe);
         Self { message: format!("cannot print: {e}"), code }
     }

@@ -19,7 +19,7 @@ pub fn line(text: &str) -> Result<(), CliError> {
         true => writeln!(out, "{}", harmless(text)),
         false => writeln!(out, "{text}"),
     };
-    printed.map_err(|e| CliError::of_printing(&e))
+    printed.map_err(|e| CliError::from_stdout_error(&e))
 }
 
 /// Replaces control characters by `?`, because an object's key may contain commands for a terminal.

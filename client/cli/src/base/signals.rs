@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 /// Runs `command`, and closes all sessions with the cluster at SIGINT, SIGTERM or SIGHUP. The
 /// process then dies of that signal, so that a shell's loop ends, too. A second signal ends the
 /// process without waiting for the servers' replies.
-pub async fn ending_sessions(
+pub async fn close_sessions_on_signal(
     command: impl Future<Output = Result<(), CliError>>,
 ) -> Result<(), CliError> {
     let mut caught = Vec::new();

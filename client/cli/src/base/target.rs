@@ -20,16 +20,16 @@ pub fn version() -> &'static str {
 #[command(next_display_order = 100)]
 pub struct Target {
     /// Directory of the local cluster
-    #[arg(long, global = true, env = "EBB_DIR", value_name = "DIR", value_parser = maybe_empty())]
+    #[arg(long, global = true, env = "EBB_DIR", value_name = "DIR", value_parser = maybe_empty_path_parser())]
     pub dir: Option<PathBuf>,
     /// Metadata servers of another cluster, with commas
     #[arg(long, global = true, env = "EBB_CLUSTER", value_name = "HOST:PORT")]
     pub cluster: Option<String>,
     /// File with the cluster key; default: DIR/key
-    #[arg(long, global = true, env = "EBB_KEY_FILE", value_name = "FILE", value_parser = maybe_empty())]
+    #[arg(long, global = true, env = "EBB_KEY_FILE", value_name = "FILE", value_parser = maybe_empty_path_parser())]
     pub key_file: Option<PathBuf>,
     /// File with a user's token, in place of the key; EBB_TOKEN may have the token itself
-    #[arg(long, global = true, env = "EBB_TOKEN_FILE", value_name = "FILE", value_parser = maybe_empty())]
+    #[arg(long, global = true, env = "EBB_TOKEN_FILE", value_name = "FILE", value_parser = maybe_empty_path_parser())]
     pub token_file: Option<PathBuf>,
     /// Print JSON
     #[arg(long, global = true)]
@@ -38,7 +38,7 @@ pub struct Target {
 
 /// Parses a path that may be empty. Clap's own parser refuses an empty path, even one from the
 /// environment.
-pub fn maybe_empty() -> impl TypedValueParser<Value = PathBuf> {
+pub fn maybe_empty_path_parser() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().map(PathBuf::from)
 }
 

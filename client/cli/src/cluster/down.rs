@@ -7,7 +7,7 @@ use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
 use ebb_cli::{find, output};
 use ebb_client::JobInfo;
-use ebb_controller::run::{DOWN_FILE, admin, admin_within, status};
+use ebb_controller::run::{DOWN_FILE, admin, admin_call_with_timeout, status};
 use ebb_controller::voters::process_name;
 use ebb_controller::{process, program};
 use ebb_metaplane_protocol::admin::FlushReport;
@@ -54,7 +54,7 @@ pub(crate) struct DownArgs {
 /// protocol.
 pub(crate) async fn down_command(cli: &Target, args: &DownArgs) -> Result<(), CliError> {
     let local = local_layout(cli);
-    let Some(program) = local.as_ref().and_then(program::of_cluster) else {
+    let Some(program) = local.as_ref().and_then(program::program_of_cluster) else {
         return down(cli, args).await;
     };
     let error = program::command(&program).args(std::env::args_os().skip(1)).exec();
@@ -199,8 +199,8 @@ async fn block_writes_and_flush(
         return Err(error);
     }
     let timeout = Duration::from_secs(args.timeout).max(SHUTDOWN_CALL_TIMEOUT_MIN);
-    admin_within(&meta, AdminCall::ConfirmShutdown, timeout).await.map_err(|e| {
-        CliError::unsafe_to_go_on(format!("the cluster may still run, see `ebb status`: {e}"))
+    admin_call_with_timeout(&meta, AdminCall::ConfirmShutdown, timeout).await.map_err(|e| {
+        CliError::data_at_risk(format!("the cluster may still run, see `ebb status`: {e}"))
     })?;
     Ok(())
 }
@@ -233,7 +233,7 @@ async fn flush_until_clean(
         let call = AdminCall::Shutdown { abandon: args.abandon };
         let call_timeout = timeout.saturating_sub(last_progress.elapsed());
         let call_timeout = call_timeout.clamp(SHUTDOWN_CALL_TIMEOUT_MIN, SHUTDOWN_CALL_TIMEOUT);
-        let report = match admin_within(meta, call, call_timeout).await {
+        let report = match admin_call_with_timeout(meta, call, call_timeout).await {
             Ok(AdminReply::Flushed(report)) => {
                 first_error = None;
                 report
@@ -247,7 +247,7 @@ async fn flush_until_clean(
                 FlushReport { remaining: fewest_remaining, ..FlushReport::default() }
             }
             Err(e) => {
-                return Err(CliError::unsafe_to_go_on(format!(
+                return Err(CliError::data_at_risk(format!(
                     "the cluster did not shut down within {} s: {}\n{}`ebb down --keep` stops it \
                      without S3. It then still owns the bucket, so another cluster needs \
                      --steal-bucket",
@@ -260,7 +260,7 @@ async fn flush_until_clean(
         // Ctrl-C takes effect only between two shutdown calls. A call that is still running could
         // give up the cluster's ownership of the bucket after writes have resumed.
         if interrupted.load(Ordering::Relaxed) {
-            return Err(CliError::unsafe_to_go_on("interrupted; the cluster still runs"));
+            return Err(CliError::data_at_risk("interrupted; the cluster still runs"));
         }
         if report.remaining == 0 {
             return Ok(());
@@ -273,7 +273,7 @@ async fn flush_until_clean(
         if last_progress.elapsed() >= timeout {
             let failed: Vec<String> =
                 report.failed.iter().map(|(p, why)| format!("  {p}: {why}")).collect();
-            return Err(CliError::unsafe_to_go_on(format!(
+            return Err(CliError::data_at_risk(format!(
                 "{} files are not in S3, and none was written for {} s; the cluster still runs.\n{}{}\n\
                  `ebb down --keep` stops it and keeps these files for the next `ebb up`; \
                  `ebb down --abandon` drops them.",
@@ -302,11 +302,13 @@ async fn end_or_refuse_jobs(cli: &Target, args: &DownArgs) -> Result<(), CliErro
         return Ok(());
     }
     if args.end_jobs {
-        return jobs::end(cli, &live.iter().map(|job| job.name()).collect::<Vec<_>>()).await;
+        return jobs::end_jobs(cli, &live.iter().map(|job| job.name()).collect::<Vec<_>>()).await;
     }
-    let lines: Vec<String> =
-        live.iter().map(|job| format!("  {} {}", job.name(), jobs::holder_text(job))).collect();
-    Err(CliError::unsafe_to_go_on(format!(
+    let lines: Vec<String> = live
+        .iter()
+        .map(|job| format!("  {} {}", job.name(), jobs::describe_job_lifetime(job)))
+        .collect();
+    Err(CliError::data_at_risk(format!(
         "there are jobs, and S3 doesn't get their files:\n{}\n`ebb down --end-jobs` ends them and \
          removes their files; `ebb down --keep` keeps both for the next `ebb up`",
         lines.join("\n")

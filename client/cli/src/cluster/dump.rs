@@ -8,7 +8,7 @@ use ebb_cli::target::Target;
 use ebb_cli::{find, output};
 use ebb_dataplane_protocol::crc32c_append;
 use ebb_metaplane_protocol::dump::{
-    DUMP_VERSION, DumpPage, End, Head, LoadStep, RECORD_BYTES_MAX, RECORDS_MAX, Record,
+    DUMP_VERSION, DumpPage, End, Head, LoadStep, RECORD_BYTES_MAX, RECORDS_PER_PAGE_MAX, Record,
 };
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
@@ -153,7 +153,7 @@ async fn write_dump(
     bar.set_length(inodes);
     for (shard, mut page) in (0..).zip(first) {
         if shard == 0 {
-            let (cluster, taken_ns) = (page.cluster.clone(), page.taken.0);
+            let (cluster, taken_ns) = (page.cluster.clone(), page.started_at.0);
             let head = Head { ebb_dump: DUMP_VERSION, cluster, taken_ns, records: inodes };
             lines.write_json_line(&head).map_err(failed)?;
         }
@@ -330,7 +330,7 @@ pub(crate) async fn load(cli: &Target, from: &MetaLoadArgs) -> Result<(), CliErr
         let record = dump.read_record()?;
         let is_last = record.is_none();
         page.extend(record);
-        if page.len() == RECORDS_MAX || (is_last && !page.is_empty()) {
+        if page.len() == RECORDS_PER_PAGE_MAX || (is_last && !page.is_empty()) {
             bar.inc(page.len() as u64);
             step(LoadStep::Records, std::mem::take(&mut page)).await?;
         }

@@ -338,7 +338,7 @@ fn load_voters_file(layout: &Layout) -> Result<Voters, CliError> {
         0 => Err(CliError::no_cluster(
             "the metadata server has not started yet: start it with `ebb up`",
         )),
-        port => Ok(Voters::found(&[port])),
+        port => Ok(Voters::bootstrap(&[port])),
     }
 }
 

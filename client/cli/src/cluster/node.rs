@@ -136,7 +136,7 @@ async fn drain_node(cli: &Target, name: &str, wait: bool) -> Result<(), CliError
     let meta = find::meta(cli)?;
     let mut status = status_within(&meta, STATUS_TIMEOUT).await?;
     let by_number = || Some(status.map.node(NodeId(name.parse().ok()?))?.id);
-    let Some(node) = status.named(name).pop().or_else(by_number) else {
+    let Some(node) = status.nodes_named(name).pop().or_else(by_number) else {
         return Err(CliError::usage(format!("there is no node {name}: see `ebb node list`")));
     };
     let spinner = output::spinner("draining", cli.json);

@@ -7,9 +7,9 @@ use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
 use ebb_cli::{find, output};
-use ebb_controller::run::{admin_within, status_within};
+use ebb_controller::run::{admin_call_with_timeout, status_within};
 use ebb_dataplane_protocol::{InodeId, NodeInfo, NodeState};
-use ebb_metaplane_protocol::admin::Sizing;
+use ebb_metaplane_protocol::admin::SizingLimits;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
@@ -67,7 +67,7 @@ pub(crate) fn admin_call_for_node_count(status: &ClusterStatus, nodes: u32) -> A
     let allows_zero = status.sizing.as_ref().is_some_and(|(s, _)| s.min == 0 && !s.dry_run);
     match nodes == 0 && status.jobs.jobs == 0 && allows_zero {
         true => AdminCall::Resize { nodes, reason: "`ebb scale 0` stops the nodes".into() },
-        false => AdminCall::SetDesired { nodes },
+        false => AdminCall::SetDesiredNodes { nodes },
     }
 }
 
@@ -85,8 +85,9 @@ pub(crate) async fn scale(cli: &Target, args: &ScaleArgs) -> Result<(), CliError
         }
         RequestedNodeCount::Auto => {
             check_capacity_if_local(local.as_ref(), args.min)?;
-            let sizing = Sizing { min: args.min, max: args.max, dry_run: args.dry_run };
-            admin_within(&meta, AdminCall::Size(sizing), STATUS_TIMEOUT).await?;
+            let sizing = SizingLimits { min: args.min, max: args.max, dry_run: args.dry_run };
+            admin_call_with_timeout(&meta, AdminCall::EnableAutoSizing(sizing), STATUS_TIMEOUT)
+                .await?;
             return match cli.json {
                 true => Ok(()),
                 false => output::line("the load decides from now on: see `ebb status`"),
@@ -98,7 +99,7 @@ pub(crate) async fn scale(cli: &Target, args: &ScaleArgs) -> Result<(), CliError
     let sizing = before.sizing.as_ref().map(|(sizing, _)| *sizing);
     let call = admin_call_for_node_count(&before, nodes);
     let sizing_stays_on = matches!(call, AdminCall::Resize { .. });
-    admin_within(&meta, call.clone(), STATUS_TIMEOUT).await?;
+    admin_call_with_timeout(&meta, call.clone(), STATUS_TIMEOUT).await?;
     match (sizing, sizing_stays_on) {
         (None, _) => {}
         (_, true) => {
@@ -130,7 +131,7 @@ pub(crate) async fn scale(cli: &Target, args: &ScaleArgs) -> Result<(), CliError
         {
             // An automatic sizing decision from before this command has overwritten the node count,
             // so set the count again.
-            admin_within(&meta, call.clone(), STATUS_TIMEOUT).await?;
+            admin_call_with_timeout(&meta, call.clone(), STATUS_TIMEOUT).await?;
         } else if nodes == 0 && s.desired_nodes > 0 {
             let why = "data nodes are wanted again, as when a client reads or writes; stop its \
                        programs, and repeat the command";
@@ -139,8 +140,8 @@ pub(crate) async fn scale(cli: &Target, args: &ScaleArgs) -> Result<(), CliError
         let placed = s.map.groups().filter(|(_, g)| !g.members.is_empty()).count();
         let groups = if nodes == 0 { 0 } else { s.map.groups().count() };
         // Spare nodes, which have joined but are not active, don't count.
-        let none_drains = s.map.nodes.iter().all(|n| !n.state.drains());
-        let serves = |n: &&NodeInfo| n.state == NodeState::Active && !s.map.is_in_memory(n.id);
+        let none_drains = s.map.nodes.iter().all(|n| !n.state.is_draining());
+        let serves = |n: &&NodeInfo| n.state == NodeState::Active && !s.map.is_memory_node(n.id);
         let active = s.map.nodes.iter().filter(serves).count();
         let is_done =
             active == nodes as usize && none_drains && placed == groups && s.moves.is_empty();
@@ -162,17 +163,18 @@ pub(crate) async fn scale(cli: &Target, args: &ScaleArgs) -> Result<(), CliError
             s.dirty_inodes
         ));
         if started.elapsed() > Duration::from_secs(args.deadline) {
-            admin_within(
+            admin_call_with_timeout(
                 &meta,
-                AdminCall::SetDesired { nodes: before.desired_nodes },
+                AdminCall::SetDesiredNodes { nodes: before.desired_nodes },
                 STATUS_TIMEOUT,
             )
             .await?;
             if let Some(sizing) = sizing {
-                admin_within(&meta, AdminCall::Size(sizing), STATUS_TIMEOUT).await?;
+                admin_call_with_timeout(&meta, AdminCall::EnableAutoSizing(sizing), STATUS_TIMEOUT)
+                    .await?;
             }
             let why = s.s3_error.map(|(e, _)| format!("; S3 says: {e}")).unwrap_or_default();
-            return Err(CliError::unsafe_to_go_on(format!(
+            return Err(CliError::data_at_risk(format!(
                 "not done after {} s: {} files are not in S3{why}; the wanted size is {} nodes again, and no data was dropped",
                 args.deadline, s.dirty_inodes, before.desired_nodes
             )));

@@ -5,7 +5,7 @@ use super::local::check_capacity;
 use super::ports::find_free_ports;
 use clap::Args;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::{Target, maybe_empty, parse_bytes};
+use ebb_cli::target::{Target, maybe_empty_path_parser, parse_bytes};
 use ebb_cli::{find, output};
 use ebb_controller::layout::{ClusterConfig, ClusterIdHex, Layout, medium_of};
 use ebb_controller::run::{admin, status};
@@ -15,7 +15,7 @@ use ebb_controller::{ControllerError, process, program};
 use ebb_dataplane_protocol::auth::Role;
 use ebb_dataplane_protocol::{ClusterId, Medium};
 use ebb_gateway::is_gateway_key;
-use ebb_metaplane_protocol::admin::SHUTDOWN_LEASE;
+use ebb_metaplane_protocol::admin::UNCONFIRMED_SHUTDOWN_TIMEOUT;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_rpc::awake::Instant;
 use ebb_rpc::{Identity, MetaClient, RpcError};
@@ -76,10 +76,10 @@ pub(crate) struct UpArgs {
     #[arg(long, hide = true, global = true, env = "EBB_CLUSTER")]
     cluster: Option<String>,
     /// Hides the global option `--key-file` from the help, because `ebb up` refuses it.
-    #[arg(long, hide = true, global = true, env = "EBB_KEY_FILE", value_parser = maybe_empty())]
+    #[arg(long, hide = true, global = true, env = "EBB_KEY_FILE", value_parser = maybe_empty_path_parser())]
     key_file: Option<PathBuf>,
     /// Hides the global option `--token-file` from the help, because `ebb up` refuses it.
-    #[arg(long, hide = true, global = true, env = "EBB_TOKEN_FILE", value_parser = maybe_empty())]
+    #[arg(long, hide = true, global = true, env = "EBB_TOKEN_FILE", value_parser = maybe_empty_path_parser())]
     token_file: Option<PathBuf>,
 }
 
@@ -135,7 +135,7 @@ pub(crate) async fn up(cli: &Target, args: &UpArgs) -> Result<(), CliError> {
     {
         let identity = Identity::new(layout.load_key()?, Role::Controller);
         let meta = MetaClient::new(layout.load_endpoints()?.meta, identity);
-        admin(&meta, AdminCall::SetDesired { nodes }).await?;
+        admin(&meta, AdminCall::SetDesiredNodes { nodes }).await?;
     }
     if let Some(dir) = &args.mount {
         crate::mount::commands::mount_detached(cli, dir).await?;
@@ -329,7 +329,7 @@ fn create_cluster_dir(
     super::ports::choose_metrics_port(&mut config, &ports)?;
     layout.create(&config)?;
     if voters > 1 {
-        Voters::found(&ports).save(layout)?;
+        Voters::bootstrap(&ports).save(layout)?;
     } else {
         // Remove a stale voters file (the list of metadata servers), which an earlier cluster in
         // this directory may have left.
@@ -376,7 +376,7 @@ fn start_controller(layout: &Layout) -> Result<bool, CliError> {
     }
     // If servers have outlived their controller, start the new controller from the executable that
     // those servers run, so that all have the same version.
-    let program = program::of_cluster(layout).unwrap_or_else(|| program::OWN.into());
+    let program = program::program_of_cluster(layout).unwrap_or_else(|| program::OWN.into());
     let open =
         || std::fs::OpenOptions::new().create(true).append(true).open(layout.log("controller"));
     let (out, err) = open()
@@ -424,13 +424,14 @@ async fn wait_until_serving(
                     let is_scaled_to_zero = desired == 0 && s.wake_nodes > 0;
                     // If an `ebb down` was killed halfway, the shutdown that it began expires, and
                     // the cluster serves again. Wait for that expiry.
-                    let may_resume = s.shutting_down && started_at.elapsed() < 2 * SHUTDOWN_LEASE;
+                    let may_resume =
+                        s.shutting_down && started_at.elapsed() < 2 * UNCONFIRMED_SHUTDOWN_TIMEOUT;
                     let must_wait = may_resume
                         || (*started && has_gateway && !layout.run("gateway.ready").exists());
                     if ((desired > 0 && (all_placed || nodes_elsewhere)) || is_scaled_to_zero)
                         && !must_wait
                     {
-                        return Ok(s.only(Medium::Device));
+                        return Ok(s.with_only_medium(Medium::Device));
                     }
                     last_state = format!("{placed} of {groups} placement groups have a node");
                     s.controller_warnings.iter().for_each(|why| last_state += &format!("; {why}"));
@@ -547,7 +548,7 @@ fn print_summary(
     if let Some(url) = crate::cluster::ports::metrics_url(config) {
         output::line(&format!("metrics: {url}"))?;
     }
-    if program::of_cluster(layout).is_some() {
+    if program::program_of_cluster(layout).is_some() {
         output::line("it runs the program that started it, until `ebb down` and `ebb up`")?;
     }
     for warning in &status.warnings {

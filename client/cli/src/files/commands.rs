@@ -204,7 +204,7 @@ pub(crate) async fn cat(cli: &Target, args: &PathArgs) -> Result<(), CliError> {
                     Ok(block) => {
                         at += block.len() as u64;
                         if let Err(e) = std::io::stdout().lock().write_all(&block) {
-                            break Err(CliError::of_printing(&e));
+                            break Err(CliError::from_stdout_error(&e));
                         }
                     }
                     Err(e) => break Err(error_with_path(path)(e)),

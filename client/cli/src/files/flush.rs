@@ -196,7 +196,7 @@ pub(crate) async fn retry_changes_refused_by_s3(meta: &MetaClient) -> Result<(),
         return Ok(());
     }
     let failed = report.failed.iter().map(|(path, why)| format!("  {path}: {why}\n"));
-    Err(CliError::unsafe_to_go_on(format!(
+    Err(CliError::data_at_risk(format!(
         "{} changes are not in S3; the cluster still runs.\n{}`ebb down --keep` stops it and keeps \
          them for the next `ebb up`; `ebb down --abandon` drops them.",
         report.remaining,

@@ -207,7 +207,7 @@ pub(crate) async fn umount(args: &UmountArgs) -> Result<(), CliError> {
                 break;
             }
             if began.elapsed() > QUEUED_CHANGES_TIMEOUT {
-                return Err(CliError::unsafe_to_go_on(format!(
+                return Err(CliError::data_at_risk(format!(
                     "{0} stays mounted: the cluster has not confirmed its last changes; see \
                      `ebb status`. After `ebb umount --lazy {0}` they are sent for one more hour",
                     args.target.display()

@@ -21,7 +21,9 @@ impl MetricsSource for MountMetrics {
             let bounds = BOUNDS_US.map(seconds).into_iter().chain([f64::INFINITY]);
             (name, Value::Buckets(seconds(calls.total_us), bounds.zip(calls.buckets).collect()))
         });
-        sheet.histogram("ebb_mount_call_seconds", "Time of the kernel's calls.").by("call", calls);
+        sheet
+            .histogram("ebb_mount_call_seconds", "Time of the kernel's calls.")
+            .set_by_label("call", calls);
         let c = &stats.client;
         let family = sheet.counter("ebb_mount_requests", "Requests of the mount.");
         for (to, kind, sent) in c.requests() {
@@ -33,13 +35,13 @@ impl MetricsSource for MountMetrics {
         }
         sheet
             .counter("ebb_mount_io_bytes", "Bytes read from the nodes and written to them.")
-            .by("op", [("read", c.node_reads.bytes), ("write", c.node_writes.bytes)]);
+            .set_by_label("op", [("read", c.node_reads.bytes), ("write", c.node_writes.bytes)]);
         sheet
             .counter("ebb_mount_lookups", "Look-ups in the mount's cache of names and attributes.")
-            .by("result", [("hit", c.metadata_hits), ("miss", c.metadata_misses)]);
+            .set_by_label("result", [("hit", c.metadata_hits), ("miss", c.metadata_misses)]);
         sheet
             .gauge("ebb_mount_buffer_bytes", "Bytes that were read ahead, or wait to be written.")
-            .by("op", [("read", c.read_buffer_bytes), ("write", c.write_buffer_bytes)]);
+            .set_by_label("op", [("read", c.read_buffer_bytes), ("write", c.write_buffer_bytes)]);
     }
 
     fn ready(&self) -> BoxFuture<'_, Result<(), String>> {

@@ -58,7 +58,7 @@ fn addresses_and_credential(
         (Some(key), _) => key.into(),
         (None, Some(token)) => {
             let file = cli.token_file.as_ref().and_then(|file| std::path::absolute(file).ok());
-            Credential::Token { token, file }.renewed()
+            Credential::Token { token, file }.with_reread_token()
         }
         // An older version of `ebb` saved these settings without the token, so read the token
         // again.

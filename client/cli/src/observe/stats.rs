@@ -120,7 +120,7 @@ async fn print_stats_periodically(
             );
             let text = output::harmless(&text).replace('\n', "\x1b[K\n");
             writeln!(std::io::stdout(), "\x1b[H{text}\x1b[J")
-                .map_err(|e| CliError::of_printing(&e))?;
+                .map_err(|e| CliError::from_stdout_error(&e))?;
         }
         tokio::time::sleep(period).await;
         let now = read_stats_of_same_process(mount, &last)?;

@@ -9,7 +9,7 @@ use crate::users::usage;
 use ebb_cli::clock::now_s;
 use ebb_controller::Layout;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::admin::Sizing;
+use ebb_metaplane_protocol::admin::SizingLimits;
 use hyper::Method;
 use serde::Serialize;
 
@@ -91,7 +91,7 @@ pub(super) async fn handle_api_request(
             let nodes = match argument("nodes").unwrap_or_default().as_str() {
                 "auto" => None,
                 text => {
-                    let nodes = text.parse().ok().filter(|nodes| *nodes <= Sizing::NODES_MAX);
+                    let nodes = text.parse().ok().filter(|nodes| *nodes <= SizingLimits::NODES_MAX);
                     Some(
                         nodes
                             .ok_or_else(|| bad_request("give a whole number of nodes, or auto"))?,

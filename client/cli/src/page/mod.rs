@@ -17,8 +17,8 @@ use callers::CallerAuthenticator;
 use ebb_cli::exit::{CliError, DENIED};
 use ebb_controller::Layout;
 use ebb_gateway::{GatewayConfig, Server, StartError};
-use ebb_http::access::OnProof;
-use ebb_http::port::Answer;
+use ebb_http::access::OnAuthenticated;
+use ebb_http::port::RequestHandler;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
@@ -132,7 +132,7 @@ impl WebPageServer {
         let token = self.callers.verify_token(token)?;
         // Mark the connection as authenticated before the first await. Otherwise the listener,
         // which closes unauthenticated connections when it is flooded, could close this connection.
-        if let Some(OnProof(proved)) = request.extensions.get() {
+        if let Some(OnAuthenticated(proved)) = request.extensions.get() {
             proved();
         }
         let caller = self.callers.caller(token).await?;
@@ -170,20 +170,24 @@ pub(crate) fn start(
     config: GatewayConfig,
 ) -> Result<Option<SocketAddr>, StartError> {
     let Some(address) = config.page else { return Ok(None) };
-    let address = server.serve_also(address, CONNECTIONS_MAX, |key| -> Answer {
-        let callers = CallerAuthenticator::new(key.clone(), config.meta);
-        let dir = config.ready_file.as_ref().and_then(|file| file.ancestors().nth(2));
-        let layout = dir.map(Layout::new).filter(Layout::exists);
-        let page = Arc::new(WebPageServer { callers, allowed_hosts: config.page_hosts, layout });
-        Box::new(move |request| {
-            let page = Arc::clone(&page);
-            // Run the request as a separate task, so that it keeps counting against the user's
-            // limit if the browser disconnects: the metadata leader still works on the request.
-            let reply =
-                tokio::spawn(async move { page.http_response_for(request.into_parts().0).await });
-            Box::pin(async move { reply.await.map_err(|e| s3s::HttpError::new(Box::new(e))) })
-        })
-    })?;
+    let address =
+        server.serve_on_extra_port(address, CONNECTIONS_MAX, |key| -> RequestHandler {
+            let callers = CallerAuthenticator::new(key.clone(), config.meta);
+            let dir = config.ready_file.as_ref().and_then(|file| file.ancestors().nth(2));
+            let layout = dir.map(Layout::new).filter(Layout::exists);
+            let page =
+                Arc::new(WebPageServer { callers, allowed_hosts: config.page_hosts, layout });
+            Box::new(move |request| {
+                let page = Arc::clone(&page);
+                // Run the request as a separate task, so that it keeps counting against the user's
+                // limit if the browser disconnects: the metadata leader still works on the request.
+                let reply =
+                    tokio::spawn(
+                        async move { page.http_response_for(request.into_parts().0).await },
+                    );
+                Box::pin(async move { reply.await.map_err(|e| s3s::HttpError::new(Box::new(e))) })
+            })
+        })?;
     tracing::info!(%address, "serving the page");
     Ok(Some(address))
 }

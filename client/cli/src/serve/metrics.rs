@@ -4,7 +4,7 @@
 use ebb_controller::Layout;
 use ebb_dataplane_protocol::auth::Role;
 use ebb_http::metrics::{BoxFuture, ClusterStats, MetricSet, MetricsSource, Monitor, NO_LEADER};
-use ebb_http::port::Replies;
+use ebb_http::port::ReplyCounters;
 use ebb_rpc::{Identity, LeaderClient};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -108,7 +108,7 @@ impl MetricsSource for ControllerMetrics {
 }
 
 /// The source of the embedded S3 server's metrics. That server always reports itself as ready.
-pub(crate) struct S3Metrics(pub(crate) Arc<Replies>);
+pub(crate) struct S3Metrics(pub(crate) Arc<ReplyCounters>);
 
 impl MetricsSource for S3Metrics {
     fn write(&self, sheet: &mut MetricSet) {

@@ -83,9 +83,9 @@ pub(crate) async fn serve(args: &ServeArgs) -> Result<(), CliError> {
             )
         }
         ServerKind::Meta(file) => {
-            ebb_rpc::awake::follow_runtime();
+            ebb_rpc::awake::tick_from_runtime();
             let mut config: ebb_metaplane::MetaConfig = read_config(file)?;
-            config.planner = Some(ebb_controller::plan::plan_elsewhere);
+            config.planner = Some(ebb_controller::plan::plan_for_remote_nodes);
             permissions::hide_secret_file_from_others(&config.key_file)?;
             permissions::make_server_dir_private(&config.dir)?;
             let ready = config.ready_file.clone();
@@ -135,7 +135,7 @@ fn meta_error(e: ebb_metaplane::MetaError) -> CliError {
         | MetaError::Denied { .. }
         | MetaError::Refused { .. }
         | MetaError::S3Down { .. } => CliError::s3(text),
-        MetaError::Owned { .. } => CliError::unsafe_to_go_on(text),
+        MetaError::Owned { .. } => CliError::data_at_risk(text),
         _ => CliError::new(text),
     }
 }

@@ -38,7 +38,7 @@ fn page_token(key: &ClusterKey) -> Token {
 }
 
 fn link_with_expiring_token(url: &str, token: Token, seconds: u64) -> Result<String, CliError> {
-    let token = token.narrow(Caveat::Until(now_s().saturating_add(seconds)));
+    let token = token.with_caveat(Caveat::Until(now_s().saturating_add(seconds)));
     let token = token.map_err(|e| CliError::usage(e.to_string()))?;
     Ok(format!("{}/#token={}", url.trim_end_matches('/'), token.text()))
 }

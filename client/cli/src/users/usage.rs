@@ -3,13 +3,13 @@
 use super::volume::fetch_volumes;
 use crate::files::session::resolve_subtree_roots;
 use clap::{Args, Subcommand};
-use ebb_cli::admin::{admin, admin_within, unexpected};
+use ebb_cli::admin::{admin, admin_call_with_timeout, unexpected};
 use ebb_cli::clock::now_s;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::{Target, parse_seconds};
 use ebb_cli::{find, output};
 use ebb_client::{JobInfo, Time};
-use ebb_metaplane_protocol::bill::{Line, Used};
+use ebb_metaplane_protocol::bill::{BillLine, UsageByteMs};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use std::time::Duration;
 
@@ -72,7 +72,7 @@ pub(crate) enum CacheCommand {
 }
 
 /// Converts a usage to byte-seconds, in the order: stored, cached on devices, cached in memory.
-fn byte_seconds(used: Used) -> [f64; 3] {
+fn byte_seconds(used: UsageByteMs) -> [f64; 3] {
     [used.stored, used.device, used.memory].map(|byte_ms| (byte_ms / 1_000) as f64)
 }
 
@@ -85,12 +85,12 @@ fn format_byte_seconds(byte_seconds: f64) -> String {
 }
 
 /// The usage in byte-seconds, for `--json`.
-pub(crate) fn byte_seconds_json(used: Used) -> serde_json::Value {
+pub(crate) fn byte_seconds_json(used: UsageByteMs) -> serde_json::Value {
     let [stored, device, memory] = byte_seconds(used);
     serde_json::json!({ "stored": stored, "cached_device": device, "cached_memory": memory })
 }
 
-pub(crate) fn bill_line_json(line: &Line) -> serde_json::Value {
+pub(crate) fn bill_line_json(line: &BillLine) -> serde_json::Value {
     let user = Some(&line.user).filter(|user| !user.is_empty());
     serde_json::json!({ "user": user, "path": line.path, "byte_seconds": byte_seconds_json(line.used) })
 }
@@ -120,7 +120,7 @@ pub(crate) async fn fetch_bill(
     meta: &ebb_rpc::MetaClient,
     since: u64,
     user: Option<String>,
-) -> Result<Vec<Line>, CliError> {
+) -> Result<Vec<BillLine>, CliError> {
     let since = Time(i64::try_from(since).unwrap_or(i64::MAX).saturating_mul(1_000_000_000));
     match admin(meta, AdminCall::Usage { since, user }).await? {
         AdminReply::Usage(lines) => Ok(lines),
@@ -138,7 +138,7 @@ pub(crate) async fn usage(cli: &Target, args: &Usage) -> Result<(), CliError> {
     }
     if args.csv {
         output::line("user,path,stored_byte_s,cached_device_byte_s,cached_memory_byte_s")?;
-        return lines.iter().try_for_each(|Line { user, path, used, .. }| {
+        return lines.iter().try_for_each(|BillLine { user, path, used, .. }| {
             let [stored, device, memory] = byte_seconds(*used);
             output::line(&format!("{user},{},{stored},{device},{memory}", csv_field(path)))
         });
@@ -151,7 +151,7 @@ pub(crate) async fn usage(cli: &Target, args: &Usage) -> Result<(), CliError> {
     row("", ["stored", "on devices", "in memory"].map(String::from))?;
     for of_user in lines.chunk_by(|a, b| a.user == b.user) {
         let user = of_user.first().map(|line| line.user.as_str()).filter(|user| !user.is_empty());
-        let sum = of_user.iter().fold(Used::default(), |sum, line| sum.plus(line.used));
+        let sum = of_user.iter().fold(UsageByteMs::default(), |sum, line| sum.plus(line.used));
         row(user.unwrap_or("(operators)"), byte_seconds(sum).map(format_byte_seconds))?;
         for line in of_user {
             row(&format!("  {}", line.path), byte_seconds(line.used).map(format_byte_seconds))?;
@@ -177,7 +177,8 @@ pub(crate) async fn cache(cli: &Target, args: &CacheCommand) -> Result<(), CliEr
         spinner.set_message(format!("clearing the cache of {path}"));
         for inode in resolve_subtree_roots(cli, &path).await? {
             let cleared =
-                admin_within(&meta, AdminCall::Clear { inode }, CLEAR_CACHE_TIMEOUT).await;
+                admin_call_with_timeout(&meta, AdminCall::Clear { inode }, CLEAR_CACHE_TIMEOUT)
+                    .await;
             cleared.map_err(|e| e.context(&path))?;
         }
         paths.push(path);

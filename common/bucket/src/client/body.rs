@@ -20,7 +20,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::{link::ProgressCounter, sums::SectionChecksums};
 use crate::{
-    checksums::{ChecksumVerdict, ChecksumVerifier, Checksums, UNIT_BYTES},
+    checksums::{CHECKSUM_UNIT_BYTES, ChecksumVerdict, ChecksumVerifier, Checksums},
     error::{ErrorKind, S3Error},
     operation::Operation,
     types::ObjectInfo,
@@ -161,7 +161,7 @@ impl GetBody {
     /// Sets the checksums to compare with, if they are known.
     pub(super) fn compare_with(&mut self, known: &SectionChecksums) {
         if !known.is_empty() && self.received_bytes == 0 {
-            let first = self.range.start.div_ceil(UNIT_BYTES);
+            let first = self.range.start.div_ceil(CHECKSUM_UNIT_BYTES);
             let from_first = (first..).map(|unit| known.crc_of_unit(unit));
             self.verifier = ChecksumVerifier::units(from_first, true, &self.range, self.info.size);
         }

@@ -57,7 +57,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 pub use body::{GetBody, UploadBody};
 pub use read::decode;
 pub use short_lived::SHORT_LIVED_TTL;
-pub use sums::SUMMED_PART_BYTES;
+pub use sums::CHECKSUMMED_PART_BYTES;
 
 use crate::{
     config::{BucketConfig, EtagForm},
@@ -75,7 +75,7 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
 pub struct Bucket {
     inner: Arc<BucketState>,
     /// The earlier time with which this handle signs a PUT, a COPY or a DELETE, so that the request
-    /// expires sooner ([`Bucket::until`]). `None`: the current time.
+    /// expires sooner ([`Bucket::with_expiry`]). `None`: the current time.
     signed_at: Option<SystemTime>,
     /// Whether this handle tests the server's features, so that its failed requests don't count as
     /// errors ([`Bucket::probing`]).

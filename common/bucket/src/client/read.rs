@@ -11,9 +11,11 @@ use aws_sdk_s3::{
 };
 use bytes::Bytes;
 
-use super::{Bucket, GetBody, classify, headers, sums::SUMMED_PART_BYTES, write::is_kms_encrypted};
+use super::{
+    Bucket, GetBody, classify, headers, sums::CHECKSUMMED_PART_BYTES, write::is_kms_encrypted,
+};
 use crate::{
-    checksums::{ChecksumVerifier, Checksums, UNIT_BYTES},
+    checksums::{CHECKSUM_UNIT_BYTES, ChecksumVerifier, Checksums},
     error::{ErrorKind, S3Error},
     operation::Operation,
     types::{Etag, ListRequest, Metadata, ObjectInfo},
@@ -150,8 +152,8 @@ impl Bucket {
     /// Reads a range of an object, clipped to the object's size, and returns the number of bytes.
     /// `take` gets the pieces in order, each with its offset in the range. If a body breaks or
     /// doesn't match its checksums, `take` gets the pieces again from the start. Verifies each unit
-    /// ([`UNIT_BYTES`]) that begins in the range, and the whole object if `size` is given and the
-    /// range covers the object.
+    /// ([`CHECKSUM_UNIT_BYTES`]) that begins in the range, and the whole object if `size` is given
+    /// and the range covers the object.
     pub async fn fetch(
         &self,
         key: &str,
@@ -163,7 +165,7 @@ impl Bucket {
         let length = range.end.saturating_sub(range.start);
         // Extends the request to the next multiple of 256 KiB, so that the last unit's checksum can
         // be verified.
-        let end = range.end.checked_next_multiple_of(UNIT_BYTES).unwrap_or(range.end);
+        let end = range.end.checked_next_multiple_of(CHECKSUM_UNIT_BYTES).unwrap_or(range.end);
         let asked = match length {
             0 => Some(range),
             _ if range.start == 0 && size == Some(range.end) => None,
@@ -213,7 +215,7 @@ impl Bucket {
     ) -> Result<(u64, Option<u32>), S3Error> {
         // The checksums of a multipart object are in a separate object.
         let of_parts =
-            etag.filter(|e| e.is_of_parts()).zip(size.filter(|n| *n > SUMMED_PART_BYTES));
+            etag.filter(|e| e.is_of_parts()).zip(size.filter(|n| *n > CHECKSUMMED_PART_BYTES));
         let start = range.as_ref().map_or(0, |r| r.start);
         let sums = async {
             match of_parts {
@@ -279,7 +281,7 @@ impl Bucket {
         match self.get(&refused.key, None, Some(0..1)).await {
             // Uses the GET's error, unless that is 416, which only means that the object is empty
             // and readable.
-            Err(e) if (e.is_lasting() || e.is_transient()) && !e.message.contains("HTTP 416") => {
+            Err(e) if (e.is_permanent() || e.is_transient()) && !e.message.contains("HTTP 416") => {
                 S3Error { op: refused.op, ..e }
             }
             // The GET wasn't refused, for example because the credentials were renewed meanwhile.

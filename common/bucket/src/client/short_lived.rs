@@ -115,7 +115,7 @@ impl Bucket {
 
     /// Returns a handle whose PUT, COPY and DELETE requests expire at this time of S3's clock,
     /// however late they are sent. With `None` they expire after the usual 15 minutes.
-    pub fn until(&self, expires_s: Option<u64>) -> Self {
+    pub fn with_expiry(&self, expires_s: Option<u64>) -> Self {
         let since_1970 = |s| Duration::from_secs(s).saturating_sub(SIGNATURE_VALIDITY);
         let signed_at = expires_s.and_then(|s| SystemTime::UNIX_EPOCH.checked_add(since_1970(s)));
         Self { signed_at, ..self.clone() }
@@ -124,13 +124,13 @@ impl Bucket {
     /// Returns a handle whose requests expire [`SHORT_LIVED_TTL`] from now. `None`: the server's
     /// time is unknown.
     pub fn short_lived(&self) -> Option<Self> {
-        Some(self.until(Some(self.server_time_s()? + SHORT_LIVED_TTL.as_secs())))
+        Some(self.with_expiry(Some(self.server_time_s()? + SHORT_LIVED_TTL.as_secs())))
     }
 
     /// Returns a handle whose requests have just expired, to test that the server refuses expired
     /// requests.
     pub(crate) fn expired(&self) -> Option<Self> {
-        Some(self.until(Some(self.server_time_s()?.saturating_sub(2))))
+        Some(self.with_expiry(Some(self.server_time_s()?.saturating_sub(2))))
     }
 
     /// Whether an upload has waited so long that it might expire on its way. An upload that seems

@@ -23,7 +23,7 @@ use tokio::sync::OnceCell;
 
 use super::Bucket;
 use crate::{
-    checksums::UNIT_BYTES,
+    checksums::CHECKSUM_UNIT_BYTES,
     error::S3Error,
     types::{Condition, Etag, Metadata},
 };
@@ -31,12 +31,12 @@ use crate::{
 /// The key prefix of the objects that hold the checksums of multipart objects.
 const CHECKSUM_KEY_PREFIX: &str = ".ebb/sums/";
 /// Number of a multipart object's bytes that one line of its checksum object covers: 16 MiB.
-pub const SUMMED_PART_BYTES: u64 = 64 * UNIT_BYTES;
+pub const CHECKSUMMED_PART_BYTES: u64 = 64 * CHECKSUM_UNIT_BYTES;
 /// Maximum number of lines in one section of a checksum object. The next two constants are the data
 /// bytes that a section covers, and the section's own length.
 const SECTION_LINES: usize = 10_000;
-const SECTION_DATA_BYTES: u64 = SECTION_LINES as u64 * SUMMED_PART_BYTES;
-const SECTION_TEXT_BYTES: u64 = 14 * UNIT_BYTES;
+const SECTION_DATA_BYTES: u64 = SECTION_LINES as u64 * CHECKSUMMED_PART_BYTES;
+const SECTION_TEXT_BYTES: u64 = 14 * CHECKSUM_UNIT_BYTES;
 /// Maximum number of sections of checksum objects that are cached in memory. The next constant
 /// limits their total bytes.
 const CACHED_SECTIONS_MAX: usize = 64;
@@ -111,8 +111,11 @@ fn decode(text: &str, etag: &Etag, size: u64, section: u64) -> Option<SectionChe
     (lines.next()? == format!("1 {etag} {size}")).then_some(())?;
     let first = section * SECTION_DATA_BYTES;
     let mut sums = Vec::new();
-    for start in (first..size.min(first + SECTION_DATA_BYTES)).step_by(SUMMED_PART_BYTES as usize) {
-        let units = (size - start).min(SUMMED_PART_BYTES).div_ceil(UNIT_BYTES) as usize;
+    for start in
+        (first..size.min(first + SECTION_DATA_BYTES)).step_by(CHECKSUMMED_PART_BYTES as usize)
+    {
+        let units =
+            (size - start).min(CHECKSUMMED_PART_BYTES).div_ceil(CHECKSUM_UNIT_BYTES) as usize;
         let bytes = base64::decode(lines.next()?).ok()?;
         let (crcs, rest) = bytes.as_chunks::<4>();
         match crcs.len() {
@@ -125,13 +128,13 @@ fn decode(text: &str, etag: &Etag, size: u64, section: u64) -> Option<SectionChe
     lines
         .next()
         .is_none()
-        .then_some(SectionChecksums { first_unit: first / UNIT_BYTES, units: sums })
+        .then_some(SectionChecksums { first_unit: first / CHECKSUM_UNIT_BYTES, units: sums })
 }
 
 impl Bucket {
     /// Stores the checksums of a multipart object in its companion object. `parts` has one list for
-    /// each [`SUMMED_PART_BYTES`], which is empty if those checksums are unknown.
-    pub async fn put_sums(
+    /// each [`CHECKSUMMED_PART_BYTES`], which is empty if those checksums are unknown.
+    pub async fn put_checksums(
         &self,
         key: &str,
         etag: &Etag,
@@ -145,7 +148,7 @@ impl Bucket {
 
     /// Deletes the companion object with a multipart object's checksums, after the multipart object
     /// was deleted or replaced by a plain object.
-    pub async fn delete_sums(&self, key: &str) -> Result<(), S3Error> {
+    pub async fn delete_checksums(&self, key: &str) -> Result<(), S3Error> {
         self.delete(&format!("{CHECKSUM_KEY_PREFIX}{key}"), None).await
     }
 
@@ -162,14 +165,15 @@ impl Bucket {
         let cell = self.inner.sums.cell(key, etag, section);
         let read = async move || {
             let first = section * SECTION_TEXT_BYTES;
-            let range = first..first + SECTION_TEXT_BYTES.min(1_000 + size / UNIT_BYTES * 6);
+            let range =
+                first..first + SECTION_TEXT_BYTES.min(1_000 + size / CHECKSUM_UNIT_BYTES * 6);
             // Reads through the handle with separate permits: the caller already holds a request
             // permit, and could deadlock waiting for a second.
             let nested = self.inner.nested.as_ref().unwrap_or(self);
             let found = nested.get_bytes(&format!("{CHECKSUM_KEY_PREFIX}{key}"), None, range).await;
             let text = match found {
                 Ok(bytes) => String::from_utf8(bytes.into()).ok(),
-                Err(e) if e.is_not_found() || e.is_lasting() => None,
+                Err(e) if e.is_not_found() || e.is_permanent() => None,
                 Err(e) => return Err(e),
             };
             let sums = text.and_then(|text| decode(&text, etag, size, section));
@@ -180,9 +184,10 @@ impl Bucket {
 
     /// Returns the checksums of the 16 MiB part that begins at offset `start` of an object. The
     /// result is empty unless all of them are known.
-    pub async fn part_sums(&self, key: &str, etag: &Etag, size: u64, start: u64) -> Vec<u32> {
+    pub async fn part_checksums(&self, key: &str, etag: &Etag, size: u64, start: u64) -> Vec<u32> {
         let sums = self.sums(key, etag, size, start).await;
-        let units = start / UNIT_BYTES..size.min(start + SUMMED_PART_BYTES).div_ceil(UNIT_BYTES);
+        let units = start / CHECKSUM_UNIT_BYTES
+            ..size.min(start + CHECKSUMMED_PART_BYTES).div_ceil(CHECKSUM_UNIT_BYTES);
         units.map(|unit| sums.crc_of_unit(unit)).collect::<Option<_>>().unwrap_or_default()
     }
 }
@@ -193,7 +198,8 @@ mod tests {
 
     #[test]
     fn sums_survive_their_text_and_are_of_one_object() {
-        let (etag, size) = (Etag::new("abc-3"), 2 * SUMMED_PART_BYTES + 5 * UNIT_BYTES + 1);
+        let (etag, size) =
+            (Etag::new("abc-3"), 2 * CHECKSUMMED_PART_BYTES + 5 * CHECKSUM_UNIT_BYTES + 1);
         let parts = [(0..64).collect(), Vec::new(), (100..106).collect::<Vec<u32>>()];
         let text = encode(&etag, size, &parts);
         let sums = decode(&text, &etag, size, 0).expect("its own").units;
@@ -210,12 +216,12 @@ mod tests {
         let (etag, parts) = (Etag::new("abc-6667"), 2 * SECTION_LINES as u32 + 1);
         let crcs: Vec<Vec<u32>> =
             (0..parts).map(|part| (part * 64..part * 64 + 64).collect()).collect();
-        let size = u64::from(parts) * SUMMED_PART_BYTES;
+        let size = u64::from(parts) * CHECKSUMMED_PART_BYTES;
         let text = encode(&etag, size, &crcs);
         for (section, text) in text.as_bytes().chunks(SECTION_TEXT_BYTES as usize).enumerate() {
             let text = std::str::from_utf8(text).expect("ASCII");
             let sums = decode(text, &etag, size, section as u64).expect("a section");
-            let unit = section as u64 * SECTION_DATA_BYTES / UNIT_BYTES + 5;
+            let unit = section as u64 * SECTION_DATA_BYTES / CHECKSUM_UNIT_BYTES + 5;
             assert_eq!(sums.crc_of_unit(unit), Some(unit as u32));
         }
     }

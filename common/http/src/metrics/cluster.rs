@@ -38,45 +38,59 @@ impl ClusterStats {
         let s = &self.status;
         metrics
             .gauge("ebb_dirty_bytes", "Bytes on the nodes that S3 doesn't have yet, with copies.")
-            .is(self.counter("dirty_bytes"));
-        metrics.gauge("ebb_dirty_files", "Files with changes that S3 lacks.").is(s.dirty_inodes);
+            .set_value(self.counter("dirty_bytes"));
+        metrics
+            .gauge("ebb_dirty_files", "Files with changes that S3 lacks.")
+            .set_value(s.dirty_inodes);
         metrics
             .gauge("ebb_oldest_dirty_seconds", "Age of the oldest change that S3 lacks.")
-            .is(Value::of_ms(s.dirty_oldest_ms));
-        metrics.gauge("ebb_pending_keys", "Deletes and moves that S3 lacks.").is(s.pending_keys);
+            .set_value(Value::of_ms(s.dirty_oldest_ms));
+        metrics
+            .gauge("ebb_pending_keys", "Deletes and moves that S3 lacks.")
+            .set_value(s.pending_keys);
         metrics
             .gauge("ebb_flush_overdue", "1 while a change should be in S3, and isn't.")
-            .is(!s.unstored.overdue.is_empty());
-        metrics.counter("ebb_flushed_files", "Files stored in S3.").is(self.counter("flushed"));
+            .set_value(!s.unstored.overdue.is_empty());
+        metrics
+            .counter("ebb_flushed_files", "Files stored in S3.")
+            .set_value(self.counter("flushed"));
         metrics
             .counter("ebb_flushed_bytes", "Bytes stored in S3.")
-            .is(self.counter("flushed_bytes"));
+            .set_value(self.counter("flushed_bytes"));
         metrics
             .counter("ebb_flush_failures", "Failed attempts to store a file.")
-            .is(self.counter("flush_failures"));
+            .set_value(self.counter("flush_failures"));
         metrics
             .gauge("ebb_conflicts", "Files that stepped aside for another program's object lately.")
-            .is(s.unstored.conflicts.len());
-        metrics.gauge("ebb_lost_files", "Files that lost their data with a node.").is(s.lost_files);
-        metrics.gauge("ebb_warnings", "Warnings in `ebb status`.").is(s.warnings.len());
+            .set_value(s.unstored.conflicts.len());
+        metrics
+            .gauge("ebb_lost_files", "Files that lost their data with a node.")
+            .set_value(s.lost_files);
+        metrics.gauge("ebb_warnings", "Warnings in `ebb status`.").set_value(s.warnings.len());
     }
 
     fn write_request_metrics(&self, metrics: &mut MetricSet) {
         let totals = &self.status.totals;
         metrics
             .counter("ebb_requests", "Reads and writes that the nodes answered.")
-            .by("op", [("read", totals.reads), ("write", totals.writes)]);
+            .set_by_label("op", [("read", totals.reads), ("write", totals.writes)]);
         metrics
             .counter("ebb_io_bytes", "Bytes of the reads and writes.")
-            .by("op", [("read", totals.read_bytes), ("write", totals.write_bytes)]);
-        metrics.counter("ebb_cache_hits", "Reads that the cache answered.").is(totals.hits);
-        metrics.counter("ebb_cache_misses", "Reads that waited for a fetch.").is(totals.misses);
-        metrics.gauge("ebb_s3_up", "0 while requests to S3 fail.").is(!self.status.s3_failing);
-        metrics.counter("ebb_s3_requests", "Requests to S3.").by("kind", totals.s3.by_kind());
-        metrics.counter("ebb_s3_errors", "Requests to S3 that failed.").is(totals.s3.errors);
+            .set_by_label("op", [("read", totals.read_bytes), ("write", totals.write_bytes)]);
+        metrics.counter("ebb_cache_hits", "Reads that the cache answered.").set_value(totals.hits);
+        metrics
+            .counter("ebb_cache_misses", "Reads that waited for a fetch.")
+            .set_value(totals.misses);
+        metrics
+            .gauge("ebb_s3_up", "0 while requests to S3 fail.")
+            .set_value(!self.status.s3_failing);
+        metrics
+            .counter("ebb_s3_requests", "Requests to S3.")
+            .set_by_label("kind", totals.s3.by_kind());
+        metrics.counter("ebb_s3_errors", "Requests to S3 that failed.").set_value(totals.s3.errors);
         metrics
             .counter("ebb_s3_wait_seconds", "Time until S3's reply, summed over requests.")
-            .is(Value::of_ms(totals.s3.wait_ms));
+            .set_value(Value::of_ms(totals.s3.wait_ms));
     }
 
     fn write_cluster_size_metrics(&self, metrics: &mut MetricSet) {
@@ -87,11 +101,11 @@ impl ClusterStats {
             ("active", count(NodeState::Active)),
             ("draining", count(NodeState::Draining) + count(NodeState::Leaving)),
         ];
-        metrics.gauge("ebb_nodes", "Data nodes.").by("state", states);
-        metrics.gauge("ebb_nodes_wanted", "Data nodes that are wanted.").is(s.desired_nodes);
+        metrics.gauge("ebb_nodes", "Data nodes.").set_by_label("state", states);
+        metrics.gauge("ebb_nodes_wanted", "Data nodes that are wanted.").set_value(s.desired_nodes);
         metrics
             .gauge("ebb_sizing_automatic", "1 if the load decides the number of nodes.")
-            .is(s.sizing.as_ref().is_some_and(|(sizing, _)| !sizing.dry_run));
+            .set_value(s.sizing.as_ref().is_some_and(|(sizing, _)| !sizing.dry_run));
         let g = &s.groups;
         let states = [
             ("in_sync", g.in_sync),
@@ -99,31 +113,35 @@ impl ClusterStats {
             ("degraded", g.degraded),
             ("unheld", g.unheld),
         ];
-        metrics.gauge("ebb_groups", "Placement groups.").by("state", states);
-        metrics.gauge("ebb_groups_moving", "Groups that move to other nodes.").is(s.moves.len());
-        metrics.gauge("ebb_jobs", "Jobs that run.").is(s.jobs.jobs);
-        metrics.gauge("ebb_sessions", "Mounts and other clients.").is(s.sessions.len());
+        metrics.gauge("ebb_groups", "Placement groups.").set_by_label("state", states);
+        metrics
+            .gauge("ebb_groups_moving", "Groups that move to other nodes.")
+            .set_value(s.moves.len());
+        metrics.gauge("ebb_jobs", "Jobs that run.").set_value(s.jobs.jobs);
+        metrics.gauge("ebb_sessions", "Mounts and other clients.").set_value(s.sessions.len());
     }
 
     fn write_metadata_metrics(&self, metrics: &mut MetricSet) {
-        metrics.gauge("ebb_inodes", "Files and directories that are known.").is(self.status.inodes);
+        metrics
+            .gauge("ebb_inodes", "Files and directories that are known.")
+            .set_value(self.status.inodes);
         let kinds = [("query", self.counter("queries")), ("change", self.counter("mutations"))];
         metrics
             .counter("ebb_meta_requests", "Requests of clients to the leader.")
-            .by("kind", kinds);
+            .set_by_label("kind", kinds);
         metrics
             .gauge("ebb_meta_recent_sync_seconds", "Time of a sync of the leader's log, lately.")
-            .is(Value::of_ms(self.status.meta_sync_ms));
+            .set_value(Value::of_ms(self.status.meta_sync_ms));
         metrics
             .gauge("ebb_meta_disk_full", "1 while the leader's disk has no room for new files.")
-            .is(self.counter("meta_disk_full"));
+            .set_value(self.counter("meta_disk_full"));
         let is_up = |v: &VoterStatus| v.heard_ms.is_some_and(|ms| ms < VOTER_DOWN_AFTER_MS);
         metrics
             .gauge("ebb_voter_up", "1 if the metadata server answers the leader.")
-            .by("voter", self.voters.iter().map(|v| (v.id, is_up(v))));
+            .set_by_label("voter", self.voters.iter().map(|v| (v.id, is_up(v))));
         metrics
             .gauge("ebb_voter_lag_entries", "Entries of the log that the metadata server lacks.")
-            .by("voter", self.voters.iter().filter_map(|v| Some((v.id, v.lag?))));
+            .set_by_label("voter", self.voters.iter().filter_map(|v| Some((v.id, v.lag?))));
     }
 
     fn write_node_metrics(&self, metrics: &mut MetricSet) {
@@ -131,18 +149,20 @@ impl ClusterStats {
         let is_up = |n: &NodeStatus| s.cut_off.iter().all(|c| c.node != n.node);
         metrics
             .gauge("ebb_node_up", "1 if the node sends heartbeats.")
-            .by("node", s.nodes.iter().map(|n| (n.node, is_up(n))));
+            .set_by_label("node", s.nodes.iter().map(|n| (n.node, is_up(n))));
         let mut groups: BTreeMap<_, u64> = s.nodes.iter().map(|n| (n.node, 0)).collect();
         for member in s.map.groups().flat_map(|(_, entry)| &entry.members) {
             *groups.entry(member.node).or_default() += 1;
         }
-        metrics.gauge("ebb_node_groups", "Groups of which the node has a copy.").by("node", groups);
+        metrics
+            .gauge("ebb_node_groups", "Groups of which the node has a copy.")
+            .set_by_label("node", groups);
         // A node that this leader has not heard from gets no series, because zeros would look like
         // a counter reset.
         let heard = || s.nodes.iter().filter(|n| !n.cores.is_empty());
         metrics
             .gauge("ebb_node_clock_offset_seconds", "How far its clock is ahead of the leader's.")
-            .by("node", heard().map(|n| (n.node, n.clock_ahead_ms as f64 / 1e3)));
+            .set_by_label("node", heard().map(|n| (n.node, n.clock_ahead_ms as f64 / 1e3)));
         let parts: Vec<_> = heard().map(|n| (n.node.to_string(), &n.cores[..])).collect();
         write_core_metrics(metrics, "node", &parts);
     }
@@ -203,19 +223,21 @@ fn write_core_metrics(
     };
     let thousandths = |(part, n)| (part, n as f64 / 1e3);
     for (name, help, of) in SUMMED_CORE_GAUGES {
-        metrics.gauge(format!("ebb_{label}_{name}"), help).by(label, each(of, u64::saturating_add));
+        metrics
+            .gauge(format!("ebb_{label}_{name}"), help)
+            .set_by_label(label, each(of, u64::saturating_add));
     }
     for (name, help, of) in MAX_OVER_CORES_GAUGES {
         let series = each(of, u64::max).map(thousandths);
-        metrics.gauge(format!("ebb_{label}_{name}"), help).by(label, series);
+        metrics.gauge(format!("ebb_{label}_{name}"), help).set_by_label(label, series);
     }
     for (name, help, of) in CORE_COUNTERS {
         metrics
             .counter(format!("ebb_{label}_{name}"), help)
-            .by(label, each(of, u64::saturating_add));
+            .set_by_label(label, each(of, u64::saturating_add));
     }
     for (name, help, of) in CORE_TIME_COUNTERS_MS {
         let series = each(of, u64::saturating_add).map(thousandths);
-        metrics.counter(format!("ebb_{label}_{name}"), help).by(label, series);
+        metrics.counter(format!("ebb_{label}_{name}"), help).set_by_label(label, series);
     }
 }

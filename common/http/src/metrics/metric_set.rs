@@ -67,7 +67,7 @@ pub struct Family {
 
 impl Family {
     /// Sets the value of a metric that has one series without labels.
-    pub fn is(&mut self, value: impl Into<Value>) {
+    pub fn set_value(&mut self, value: impl Into<Value>) {
         self.with(&[], value);
     }
 
@@ -80,7 +80,7 @@ impl Family {
     }
 
     /// Adds a series for each value of one label.
-    pub fn by<L: ToString, V: Into<Value>>(
+    pub fn set_by_label<L: ToString, V: Into<Value>>(
         &mut self,
         label: &'static str,
         series: impl IntoIterator<Item = (L, V)>,

@@ -13,7 +13,7 @@
 
 use super::cluster::ClusterStats;
 use super::metric_set::MetricSet;
-use crate::access::OnProof;
+use crate::access::OnAuthenticated;
 use crate::port::{self, Port};
 use ebb_metaplane_protocol::admin::VoterStatus;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
@@ -165,7 +165,7 @@ impl Monitor {
             cluster_metrics_text: CachedReply(Mutex::default()),
         });
         let for_handler = Arc::clone(&shared);
-        let answer: port::Answer = Box::new(move |request| {
+        let answer: port::RequestHandler = Box::new(move |request| {
             let (shared, (request, _)) = (Arc::clone(&for_handler), request.into_parts());
             Box::pin(async move { Ok(shared.answer(&request).await) })
         });
@@ -207,7 +207,7 @@ impl MonitorState {
         }
         // Marks the connection as having sent a request, because at the connection limit the port
         // closes silent connections first.
-        if let Some(proof) = request.extensions.get::<OnProof>() {
+        if let Some(proof) = request.extensions.get::<OnAuthenticated>() {
             (proof.0)();
         }
         match request.uri.path() {

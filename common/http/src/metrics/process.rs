@@ -1,7 +1,7 @@
 //! Metrics that several kinds of processes have: of the process itself, and of an HTTP port.
 
 use super::metric_set::MetricSet;
-use crate::port::Replies;
+use crate::port::ReplyCounters;
 use nix::time::{ClockId, clock_gettime};
 use std::time::{Duration, SystemTime};
 
@@ -22,21 +22,23 @@ pub(crate) fn write(metrics: &mut MetricSet, role: &str, started: SystemTime) {
     let used = clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).map(Duration::from);
     metrics
         .counter("process_cpu_seconds", "Processor time of the process.")
-        .is(used.unwrap_or_default().as_secs_f64());
-    metrics.gauge("process_resident_memory_bytes", "Memory of the process.").is(resident_bytes().0);
+        .set_value(used.unwrap_or_default().as_secs_f64());
+    metrics
+        .gauge("process_resident_memory_bytes", "Memory of the process.")
+        .set_value(resident_bytes().0);
     metrics
         .gauge("process_start_time_seconds", "When the process started, in Unix time.")
-        .is(started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs());
+        .set_value(started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs());
 }
 
 /// Writes the metrics of a port for S3 clients.
-pub fn replies(metrics: &mut MetricSet, replies: &Replies) {
+pub fn replies(metrics: &mut MetricSet, replies: &ReplyCounters) {
     metrics
         .counter("ebb_http_replies", "Replies to S3 clients, by the class of their status.")
-        .by("code", replies.by_class());
+        .set_by_label("code", replies.by_class());
     metrics
         .counter("ebb_http_wait_seconds", "Time until the head of a reply, summed over replies.")
-        .is(replies.waited().as_secs_f64());
+        .set_value(replies.total_wait_time().as_secs_f64());
 }
 
 /// Returns the lowest memory limit among this process's cgroups and their ancestors, in bytes.

@@ -17,8 +17,10 @@ use super::{Primary, Replication};
 use crate::core::buffer::Buffer;
 use crate::core::event::{Command, Purpose};
 use crate::core::pending::{Pending, RequestKind};
-use ebb_dataplane_protocol::control::WindowEntry;
-use ebb_dataplane_protocol::replica::{CHUNKS_NAMED_MAX, STAGE_BLOCKS_MAX, Ship};
+use ebb_dataplane_protocol::control::DedupEntry;
+use ebb_dataplane_protocol::replica::{
+    CHUNKS_PER_INODE_MESSAGE_MAX, ReplicationOp, STAGE_BLOCKS_MAX,
+};
 use ebb_dataplane_protocol::{ChunkIndex, CoreRef, InodeId, PgId, crc32c};
 use ebb_store::{BLOCK, ChunkCopy, Scope, Store, Ticket, WINDOW_PAGE};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -52,7 +54,7 @@ pub(crate) struct GroupCopy<B> {
     /// until they are read from the store; `early_window_entries` collects the entries of writes
     /// that arrive before then.
     windows: Option<WindowEntriesByChunk>,
-    early_window_entries: Vec<WindowEntry>,
+    early_window_entries: Vec<DedupEntry>,
     /// The inode whose new mutations are delayed while its data is being read for the copy.
     pub(crate) blocked_scope: Option<Scope>,
     chunk: Option<ChunkCopyJob<B>>,
@@ -67,7 +69,7 @@ pub(crate) struct GroupCopy<B> {
     priority_chunks: BTreeSet<(InodeId, ChunkIndex)>,
 }
 
-type WindowEntriesByChunk = BTreeMap<(InodeId, ChunkIndex), Vec<WindowEntry>>;
+type WindowEntriesByChunk = BTreeMap<(InodeId, ChunkIndex), Vec<DedupEntry>>;
 
 enum CopyPhase {
     Windows,
@@ -109,7 +111,7 @@ struct PieceRead<B> {
 impl<B> GroupCopy<B> {
     /// Adds the deduplication entry of a write that was applied while the copy runs, so that the
     /// member gets that entry too.
-    pub(crate) fn add_window_entry(&mut self, e: WindowEntry) {
+    pub(crate) fn add_window_entry(&mut self, e: DedupEntry) {
         match &mut self.windows {
             Some(windows) => windows.entry((e.inode, e.chunk)).or_default().push(e),
             None => self.early_window_entries.push(e),
@@ -157,7 +159,7 @@ impl<B> GroupCopy<B> {
         &mut self,
         scope: Scope,
         holding: &[ChunkIndex],
-    ) -> Vec<WindowEntry> {
+    ) -> Vec<DedupEntry> {
         let all = (scope.inode, ChunkIndex(0))..=(scope.inode, ChunkIndex(u32::MAX));
         let Some(windows) = &mut self.windows else { return Vec::new() };
         let keys = windows.range(all).map(|(key, _)| *key);
@@ -284,7 +286,7 @@ impl<B: Buffer> Primary<'_, B> {
         &mut self,
         c: &GroupCopy<B>,
         what: RequestKind,
-        ship: Ship,
+        ship: ReplicationOp,
         payload: Payload<B>,
     ) {
         self.stream_send(c.pg, c.member, what, ship, payload);
@@ -305,7 +307,7 @@ impl<B: Buffer> Primary<'_, B> {
                     let mut windows = WindowEntriesByChunk::new();
                     let mut after = None;
                     loop {
-                        let entries = self.store.window_page(c.pg, after);
+                        let entries = self.store.dedup_entries_page(c.pg, after);
                         for e in &entries {
                             windows.entry((e.inode, e.chunk)).or_default().push(*e);
                         }
@@ -335,7 +337,7 @@ impl<B: Buffer> Primary<'_, B> {
                         c.phase = CopyPhase::End;
                         continue;
                     }
-                    let (scopes, next) = self.store.scopes_of_group(
+                    let (scopes, next) = self.store.inodes_of_placement_group(
                         c.pg,
                         c.inode_scan.resume_after,
                         SCAN_SCOPES_MAX,
@@ -357,7 +359,7 @@ impl<B: Buffer> Primary<'_, B> {
                 CopyPhase::End => {
                     // Send the remaining deduplication entries. They belong to chunks without
                     // unflushed data, so no chunk's copy has carried them.
-                    let rest: Vec<WindowEntry> = c
+                    let rest: Vec<DedupEntry> = c
                         .windows
                         .take()
                         .into_iter()
@@ -366,7 +368,12 @@ impl<B: Buffer> Primary<'_, B> {
                         .collect();
                     self.send_window_entries(c, &rest);
                     let next = self.replication.next_op(c.pg);
-                    self.send_copy_request(c, RequestKind::End(next), Ship::End, Vec::new());
+                    self.send_copy_request(
+                        c,
+                        RequestKind::End(next),
+                        ReplicationOp::End,
+                        Vec::new(),
+                    );
                     self.replication.record_copy_sent(c.pg, c.member);
                     return true;
                 }
@@ -391,13 +398,13 @@ impl<B: Buffer> Primary<'_, B> {
             *chunks = Some(holding.clone().into());
             let others = c.take_entries_of_clean_chunks(scope, &holding);
             self.send_window_entries(c, &others);
-            let mut parts = holding.chunks(CHUNKS_NAMED_MAX).peekable();
+            let mut parts = holding.chunks(CHUNKS_PER_INODE_MESSAGE_MAX).peekable();
             if parts.peek().is_none() {
-                let none = Ship::Inode(scope.inode, Vec::new(), false);
+                let none = ReplicationOp::Inode(scope.inode, Vec::new(), false);
                 self.send_copy_request(c, RequestKind::Copy, none, Vec::new());
             }
             while let Some(part) = parts.next() {
-                let part = Ship::Inode(scope.inode, part.to_vec(), parts.peek().is_some());
+                let part = ReplicationOp::Inode(scope.inode, part.to_vec(), parts.peek().is_some());
                 self.send_copy_request(c, RequestKind::Copy, part, Vec::new());
             }
             return true;
@@ -412,7 +419,7 @@ impl<B: Buffer> Primary<'_, B> {
             *self.retry_waiting_writes = true;
             c.priority_chunks.retain(|key| key.0 != scope.inode);
             let what = RequestKind::Scope(scope.inode, self.replication.next_op(c.pg));
-            self.send_copy_request(c, what, Ship::Scope(state), Vec::new());
+            self.send_copy_request(c, what, ReplicationOp::InodeState(state), Vec::new());
             return true;
         };
         let copy = self.store.plan_copy(scope.inode, chunk);
@@ -431,9 +438,14 @@ impl<B: Buffer> Primary<'_, B> {
 
     /// Sends entries of applied writes, with which the member detects duplicates. They must precede
     /// the data of these writes in the stream.
-    fn send_window_entries(&mut self, c: &GroupCopy<B>, entries: &[WindowEntry]) {
+    fn send_window_entries(&mut self, c: &GroupCopy<B>, entries: &[DedupEntry]) {
         for page in entries.chunks(WINDOW_PAGE) {
-            self.send_copy_request(c, RequestKind::Copy, Ship::Windows(page.to_vec()), Vec::new());
+            self.send_copy_request(
+                c,
+                RequestKind::Copy,
+                ReplicationOp::Windows(page.to_vec()),
+                Vec::new(),
+            );
         }
     }
 
@@ -507,13 +519,13 @@ impl<B: Buffer> Primary<'_, B> {
         self.store.release(job.copy.guard);
         for list in job.copy.lists {
             let mut what = RequestKind::Copy;
-            if list.last {
+            if list.is_last_list {
                 what = RequestKind::Chunk(list.inode, list.chunk, self.replication.next_op(c.pg));
                 let key = (list.inode, list.chunk);
                 let entries = c.windows.as_mut().and_then(|w| w.remove(&key));
                 self.send_window_entries(c, &entries.unwrap_or_default());
             }
-            self.send_copy_request(c, what, Ship::Chunk(list), Vec::new());
+            self.send_copy_request(c, what, ReplicationOp::Chunk(list), Vec::new());
         }
         // Unblock the inode between two chunks, so that the copy doesn't starve waiting writes.
         c.blocked_scope = None;
@@ -533,7 +545,7 @@ impl<B: Buffer> Primary<'_, B> {
             return;
         }
         self.stats.copied_bytes += (crcs.len() * BLOCK) as u64;
-        let stage = Ship::Stage { inode: scope.inode, chunk, crcs };
+        let stage = ReplicationOp::Stage { inode: scope.inode, chunk, crcs };
         self.send_copy_request(c, RequestKind::Copy, stage, payload);
     }
 }

@@ -9,9 +9,9 @@ use crate::core::buffer::Buffer;
 use crate::core::event::{Command, ConnRef, PeerInfo};
 use crate::core::pending::{Pending, ReplyTo, WAIT_TIMEOUT_MS, Waiter};
 use crate::core::placement::Refusal;
-use ebb_dataplane_protocol::control::WindowEntry;
+use ebb_dataplane_protocol::control::DedupEntry;
 use ebb_dataplane_protocol::replica::{
-    CopiedExtent, STAGE_BLOCKS_MAX, Ship, Shipped, ShippedWrite,
+    CopiedExtent, ReplicatedWrite, ReplicationMessage, ReplicationOp, STAGE_BLOCKS_MAX,
 };
 use ebb_dataplane_protocol::{
     ChunkIndex, CoreRef, Generation, InodeId, MapVersion, PgEpoch, PgId, Status, codec, crc32c,
@@ -60,7 +60,7 @@ struct IncomingCopy {
     announced_chunks: BTreeSet<ChunkIndex>,
     /// The deduplication entries that the primary sent, by chunk. They are journaled together with
     /// their chunk's copy.
-    window_entries: BTreeMap<(InodeId, ChunkIndex), Vec<WindowEntry>>,
+    window_entries: BTreeMap<(InodeId, ChunkIndex), Vec<DedupEntry>>,
     staged: Vec<Staged>,
     crcs: Vec<u32>,
     pins: Vec<Generation>,
@@ -105,7 +105,7 @@ pub(crate) struct MutationAwaitingMap<B> {
 pub(crate) struct QueuedMutation<B> {
     position: u64,
     reply_to: ReplyTo,
-    ship: Ship,
+    ship: ReplicationOp,
     buf: Option<Arc<B>>,
     state: MutationState,
     /// Number of device writes of the mutation's data that are in flight.
@@ -132,7 +132,7 @@ impl<B: Buffer> Follower<'_, B> {
         body: &[u8],
         payload: Option<B>,
     ) {
-        let Ok(shipped) = codec::decode::<Shipped>(body) else {
+        let Ok(shipped) = codec::decode::<ReplicationMessage>(body) else {
             return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
         };
         let pg = shipped.pg;
@@ -165,7 +165,7 @@ impl<B: Buffer> Follower<'_, B> {
         let Some((epoch, leader, _)) = follows.filter(serves) else {
             return self.io.refuse(reply_to, Refusal::of(Status::StaleEpoch));
         };
-        if shipped.ship == Ship::Begin {
+        if shipped.ship == ReplicationOp::Begin {
             self.end_incoming_stream(pg);
             let follow = IncomingStream {
                 epoch,
@@ -362,8 +362,10 @@ impl<B: Buffer> Follower<'_, B> {
         let mut no_space = false;
         for item in follow.queue.iter_mut().filter(|i| matches!(i.state, MutationState::New)) {
             let begun = match &item.ship {
-                Ship::Write(w) => self.store.begin_shipped(&write_op(w)).map(MutationState::Write),
-                Ship::Stage { crcs, .. } => {
+                ReplicationOp::Write(w) => {
+                    self.store.begin_replicated_write(&write_op(w)).map(MutationState::Write)
+                }
+                ReplicationOp::Stage { crcs, .. } => {
                     self.store.stage(crcs.len() as u32).map(MutationState::Staged)
                 }
                 _ => Ok(MutationState::Plain),
@@ -415,7 +417,7 @@ impl<B: Buffer> Follower<'_, B> {
             // This core may still have an entry without data for the inode, which the primary has
             // already forgotten (R96). The copy won't include that inode, but both sides agree on
             // its data, so don't treat the entry as stale.
-            if self.store.is_empty_scope(scope) {
+            if self.store.has_no_data_or_seals(scope) {
                 copy.unconfirmed_scopes.remove(&scope);
             }
             copy.mutated_scopes.insert(scope);
@@ -427,7 +429,7 @@ impl<B: Buffer> Follower<'_, B> {
             return Err(Some(()));
         }
         match &item.ship {
-            Ship::Write(w) => {
+            ReplicationOp::Write(w) => {
                 let MutationState::Write(plan) = &item.state else { return Err(None) };
                 let in_journal = match (&item.buf, plan.in_journal) {
                     (Some(buf), true) => &buf.bytes()[..plan.blocks as usize * BLOCK],
@@ -437,7 +439,7 @@ impl<B: Buffer> Follower<'_, B> {
                     self.store.commit_write(plan.id, &w.crcs, in_journal).map_err(|_| None)?;
                 Ok(Some(ticket))
             }
-            Ship::Begin => {
+            ReplicationOp::Begin => {
                 // Wait until the records of the previous replication stream are durable. Before
                 // that, the store's list of inodes would miss the inodes that those records add.
                 if self
@@ -448,11 +450,11 @@ impl<B: Buffer> Follower<'_, B> {
                 {
                     return Err(Some(()));
                 }
-                let (here, _) = self.store.scopes_of_group(pg, None, usize::MAX);
+                let (here, _) = self.store.inodes_of_placement_group(pg, None, usize::MAX);
                 self.incoming_copy(pg).ok_or(None)?.unconfirmed_scopes = here.into_iter().collect();
                 Ok(None)
             }
-            Ship::Inode(inode, chunks, more) => {
+            ReplicationOp::Inode(inode, chunks, more) => {
                 let copy = self.incoming_copy(pg).ok_or(None)?;
                 copy.announced_chunks.extend(chunks);
                 if *more {
@@ -465,7 +467,7 @@ impl<B: Buffer> Follower<'_, B> {
                 copy.unconfirmed_scopes.remove(&scope(*inode));
                 Ok(last)
             }
-            Ship::Windows(entries) if self.incoming_copy(pg).is_some() => {
+            ReplicationOp::Windows(entries) if self.incoming_copy(pg).is_some() => {
                 let copy = self.incoming_copy(pg).ok_or(None)?;
                 if copy.window_entries.len() + entries.len() > COPY_WINDOW_CHUNKS_MAX {
                     return Err(None);
@@ -475,8 +477,10 @@ impl<B: Buffer> Follower<'_, B> {
                 }
                 Ok(None)
             }
-            Ship::Windows(entries) => self.store.take_windows(pg, epoch, entries).map_err(wait),
-            Ship::Stage { crcs, .. } => {
+            ReplicationOp::Windows(entries) => {
+                self.store.take_windows(pg, epoch, entries).map_err(wait)
+            }
+            ReplicationOp::Stage { crcs, .. } => {
                 let MutationState::Staged(staged) =
                     std::mem::replace(&mut item.state, MutationState::Plain)
                 else {
@@ -487,27 +491,28 @@ impl<B: Buffer> Follower<'_, B> {
                 copy.crcs.extend(crcs);
                 Ok(None)
             }
-            Ship::Chunk(list) => {
+            ReplicationOp::Chunk(list) => {
                 let Some(mut copy) =
                     self.replication.incoming_streams.get_mut(&pg).and_then(|f| f.copy.take())
                 else {
                     return Err(None);
                 };
                 let mut pins = copy.pins.clone();
-                pins.extend(list.pin);
-                let left = list.last.then(|| pins.clone());
+                pins.extend(list.pinned_generation);
+                let left = list.is_last_list.then(|| pins.clone());
                 let key = (list.inode, list.chunk);
                 let entries = copy.window_entries.get(&key).cloned().unwrap_or_default();
                 let done = self.store.copy_list(list, &copy.staged, &copy.crcs, left, entries);
                 if let Ok(ticket) = &done {
                     copy.last_chunk_ticket = Some(*ticket);
                     copy.pins = pins;
-                    let numbers = |e: &CopiedExtent| e.staged..e.staged + e.blocks;
+                    let numbers =
+                        |e: &CopiedExtent| e.first_staged_block..e.first_staged_block + e.blocks;
                     copy.used_staged_blocks.extend(list.extents.iter().flat_map(numbers));
                 }
-                if done.is_ok() && list.last {
+                if done.is_ok() && list.is_last_list {
                     copy.window_entries.remove(&key);
-                    self.store.staged_done(std::mem::take(&mut copy.staged));
+                    self.store.finish_staging(std::mem::take(&mut copy.staged));
                     copy.crcs.clear();
                     copy.pins.clear();
                     copy.used_staged_blocks.clear();
@@ -517,21 +522,23 @@ impl<B: Buffer> Follower<'_, B> {
                 }
                 done.map(Some).map_err(wait)
             }
-            Ship::Scope(state) => self.store.copy_scope(pg, state).map(Some).map_err(wait),
-            Ship::End => self.end_copy(pg),
-            Ship::Seal(inode, g) => self.store.seal(scope(*inode), *g).map_err(wait),
-            Ship::FlushDone(done) => self.store.flush_done(pg, done).map_err(wait),
-            Ship::FlushAborted(inode, g) => {
+            ReplicationOp::InodeState(state) => {
+                self.store.copy_scope(pg, state).map(Some).map_err(wait)
+            }
+            ReplicationOp::End => self.end_copy(pg),
+            ReplicationOp::Seal(inode, g) => self.store.seal(scope(*inode), *g).map_err(wait),
+            ReplicationOp::FlushDone(done) => self.store.flush_done(pg, done).map_err(wait),
+            ReplicationOp::FlushAborted(inode, g) => {
                 self.store.flush_aborted(scope(*inode), *g).map_err(wait)
             }
-            Ship::Layout { inode, version, content, valid_bytes, truncates } => {
+            ReplicationOp::Layout { inode, version, content, valid_bytes, truncates } => {
                 let base = BaseLayout { content: *content, valid_bytes: *valid_bytes };
                 let (version, truncates) = (*version, truncates.clone());
                 let layout = LayoutUpdate { scope: scope(*inode), version, base, truncates };
                 self.store.apply_layout(&layout).map_err(wait)
             }
-            Ship::Drop(inode) => self.store.drop_inode(scope(*inode)).map_err(wait),
-            Ship::Freeze(epoch) => self.store.freeze(pg, *epoch).map_err(wait),
+            ReplicationOp::Drop(inode) => self.store.drop_inode(scope(*inode)).map_err(wait),
+            ReplicationOp::Freeze(epoch) => self.store.freeze(pg, *epoch).map_err(wait),
         }
     }
 
@@ -561,7 +568,7 @@ impl<B: Buffer> Follower<'_, B> {
         }
         let epoch = self.replication.incoming_streams.get(&pg).map(|f| f.epoch).ok_or(None)?;
         let copy = self.incoming_copy(pg).ok_or(None)?;
-        let rest: Vec<WindowEntry> = copy.window_entries.values().flatten().copied().collect();
+        let rest: Vec<DedupEntry> = copy.window_entries.values().flatten().copied().collect();
         for page in rest.chunks(WINDOW_PAGE) {
             last = last.max(self.store.take_windows(pg, epoch, page).map_err(wait)?);
         }
@@ -587,7 +594,7 @@ impl<B: Buffer> Follower<'_, B> {
             let key = (scope.inode, chunk);
             let copy = self.incoming_copy(scope.pg).ok_or(None)?;
             let entries = copy.window_entries.get(&key).cloned().unwrap_or_default();
-            let done = self.store.copy_nothing(scope.inode, chunk, entries);
+            let done = self.store.install_empty_chunk_copy(scope.inode, chunk, entries);
             let ticket = done.map_err(|e| match e {
                 ControlError::Wait(_) => Some(()),
                 _ => None,
@@ -617,25 +624,28 @@ impl<B: Buffer> Follower<'_, B> {
 /// Whether the store ignores this mutation for an unknown inode. Such a mutation must wait until
 /// the copied chunks before it are durable, because only then does the store know them. Otherwise a
 /// removal right behind an inode's first chunk would do nothing, and the chunk would stay.
-fn needs_known_inode(ship: &Ship) -> bool {
-    let of_flush = matches!(ship, Ship::Seal(..) | Ship::FlushDone(_) | Ship::FlushAborted(..));
-    of_flush || matches!(ship, Ship::Layout { .. } | Ship::Drop(_))
+fn needs_known_inode(ship: &ReplicationOp) -> bool {
+    let of_flush = matches!(
+        ship,
+        ReplicationOp::Seal(..) | ReplicationOp::FlushDone(_) | ReplicationOp::FlushAborted(..)
+    );
+    of_flush || matches!(ship, ReplicationOp::Layout { .. } | ReplicationOp::Drop(_))
 }
 
 /// Returns the inode that a replicated write, seal, flush result or file layout changes. `None` for
 /// all other messages.
-fn changed_inode(ship: &Ship) -> Option<InodeId> {
+fn changed_inode(ship: &ReplicationOp) -> Option<InodeId> {
     match ship {
-        Ship::Write(w) => Some(w.inode),
-        Ship::Seal(inode, _) | Ship::FlushAborted(inode, _) | Ship::Layout { inode, .. } => {
-            Some(*inode)
-        }
-        Ship::FlushDone(done) => Some(done.inode),
+        ReplicationOp::Write(w) => Some(w.inode),
+        ReplicationOp::Seal(inode, _)
+        | ReplicationOp::FlushAborted(inode, _)
+        | ReplicationOp::Layout { inode, .. } => Some(*inode),
+        ReplicationOp::FlushDone(done) => Some(done.inode),
         _ => None,
     }
 }
 
-fn write_op(w: &ShippedWrite) -> WriteOp {
+fn write_op(w: &ReplicatedWrite) -> WriteOp {
     WriteOp {
         inode: w.inode,
         chunk: w.chunk,
@@ -650,9 +660,9 @@ fn write_op(w: &ShippedWrite) -> WriteOp {
 }
 
 /// Whether the payload matches the checksums in the body.
-fn payload_matches_checksums<B: Buffer>(ship: &Ship, payload: Option<&B>) -> bool {
+fn payload_matches_checksums<B: Buffer>(ship: &ReplicationOp, payload: Option<&B>) -> bool {
     let crcs = match ship {
-        Ship::Write(w) => {
+        ReplicationOp::Write(w) => {
             let end = u64::from(w.offset) + u64::from(w.len);
             let first = u64::from(w.offset) / BLOCK as u64;
             let blocks = end.div_ceil(BLOCK as u64) - first;
@@ -661,8 +671,8 @@ fn payload_matches_checksums<B: Buffer>(ship: &Ship, payload: Option<&B>) -> boo
             }
             &w.crcs
         }
-        Ship::Stage { crcs, .. } if crcs.len() <= STAGE_BLOCKS_MAX => crcs,
-        Ship::Stage { .. } => return false,
+        ReplicationOp::Stage { crcs, .. } if crcs.len() <= STAGE_BLOCKS_MAX => crcs,
+        ReplicationOp::Stage { .. } => return false,
         _ => return payload.is_none(),
     };
     let Some(bytes) = payload.map(Buffer::bytes) else { return false };

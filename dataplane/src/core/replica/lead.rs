@@ -10,7 +10,9 @@ use crate::core::call::{Answer, Call, Channel, LinkId, PeerError};
 use crate::core::event::Command;
 use crate::core::pending::{Pending, RequestKind, Waiter};
 use crate::core::placement::Placement;
-use ebb_dataplane_protocol::replica::{MembershipRequest, MembershipRequests, Ship, Shipped};
+use ebb_dataplane_protocol::replica::{
+    MembershipRequest, MembershipRequests, ReplicationMessage, ReplicationOp,
+};
 use ebb_dataplane_protocol::{
     ChunkIndex, CoreRef, Header, InodeId, MapVersion, Opcode, PgEpoch, PgId, Status, codec,
 };
@@ -95,7 +97,7 @@ pub(crate) struct Stream<B> {
     pub(crate) copy_sent: bool,
     /// Whether the member acked the whole copy of the placement group.
     pub(crate) copy_acked: bool,
-    queue: VecDeque<(RequestKind, Ship, Payload<B>)>,
+    queue: VecDeque<(RequestKind, ReplicationOp, Payload<B>)>,
     pub(crate) in_flight: usize,
 }
 
@@ -458,7 +460,13 @@ impl<B: Buffer> Primary<'_, B> {
     // --- shipping --------------------------------------------------------------------------------
 
     /// Sends a journaled mutation to the placement group's other members, whose acks it then needs.
-    pub(crate) fn ship(&mut self, pg: PgId, ticket: Ticket, ship: Ship, payload: Payload<B>) {
+    pub(crate) fn ship(
+        &mut self,
+        pg: PgId,
+        ticket: Ticket,
+        ship: ReplicationOp,
+        payload: Payload<B>,
+    ) {
         let Some(term) = self.replication.terms.get_mut(&pg) else { return };
         // A repeated request appends nothing, and has the ticket of the first attempt. Giving it a
         // new number would replace the entry for that ticket, and the first attempt would wait for
@@ -468,8 +476,8 @@ impl<B: Buffer> Primary<'_, B> {
         }
         term.last_ticket = Some(ticket);
         let touches = match &ship {
-            Ship::Write(w) => Touches::Chunk(w.inode, w.chunk),
-            Ship::FlushDone(done) => Touches::Scope(done.inode),
+            ReplicationOp::Write(w) => Touches::Chunk(w.inode, w.chunk),
+            ReplicationOp::FlushDone(done) => Touches::Scope(done.inode),
             _ => Touches::Nothing,
         };
         let number = term.ops.push(touches);
@@ -477,7 +485,7 @@ impl<B: Buffer> Primary<'_, B> {
         let before = self.replication.shipped.insert(ticket, (pg, id, number));
         debug_assert!(before.is_none(), "two mutations with one ticket");
         let members: Vec<CoreRef> = term.members.keys().copied().collect();
-        if let Ship::Write(w) = &ship {
+        if let ReplicationOp::Write(w) = &ship {
             for c in self.replication.copies.iter_mut().filter(|c| c.pg == pg) {
                 c.add_window_entry(w.entry());
             }
@@ -504,7 +512,7 @@ impl<B: Buffer> Primary<'_, B> {
         pg: PgId,
         member: CoreRef,
         what: RequestKind,
-        ship: Ship,
+        ship: ReplicationOp,
         payload: Payload<B>,
     ) {
         let stream = self
@@ -558,7 +566,7 @@ impl<B: Buffer> Primary<'_, B> {
                 return;
             }
             let Some((what, ship, payload)) = stream.queue.pop_front() else { return };
-            let shipped = Shipped {
+            let shipped = ReplicationMessage {
                 pg,
                 epoch,
                 map_version,
@@ -723,7 +731,7 @@ impl<B: Buffer> Primary<'_, B> {
                 queue: VecDeque::new(),
                 in_flight: 0,
             });
-            self.stream_send(pg, member, RequestKind::Begin, Ship::Begin, Vec::new());
+            self.stream_send(pg, member, RequestKind::Begin, ReplicationOp::Begin, Vec::new());
         }
     }
 

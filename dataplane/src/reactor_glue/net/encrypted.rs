@@ -6,7 +6,7 @@
 
 use super::NetEvent;
 use ebb_ring::{Buf, ConnId, Errno, Event, NetError, Reactor, Refusal, Rejected, Segments, Token};
-use ebb_rpc::tls::{BATCH_BYTES, Tls};
+use ebb_rpc::tls::{ENCRYPT_BATCH_BYTES, Tls};
 use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::ops::Range;
@@ -81,7 +81,8 @@ impl EncryptedConn {
         if self.is_sending || self.send_queue.is_empty() {
             return;
         }
-        let (mut skip, mut bytes_left, mut plain) = (self.encrypted_bytes, BATCH_BYTES, Vec::new());
+        let (mut skip, mut bytes_left, mut plain) =
+            (self.encrypted_bytes, ENCRYPT_BATCH_BYTES, Vec::new());
         for segment in self.send_queue.iter().flat_map(Segments::as_slice) {
             let rest = segment.bytes().get(skip..).unwrap_or_default();
             skip = skip.saturating_sub(segment.len());
@@ -95,7 +96,7 @@ impl EncryptedConn {
             }
         }
         let mut records = Vec::new();
-        self.encrypted_bytes += BATCH_BYTES - bytes_left;
+        self.encrypted_bytes += ENCRYPT_BATCH_BYTES - bytes_left;
         self.is_sending = true;
         if self.tls.encrypt(&plain, &mut records).is_err()
             || ring.send(self.conn, TLS_RECORDS_TOKEN, records).is_err()
@@ -186,7 +187,7 @@ impl EncryptedConn {
         }
         debug_assert!(self.undecrypted_range.is_empty());
         let is_large = wanted.must_fill_range && wanted.range.len() > IDLE_RECEIVE_BYTES;
-        let bytes = if is_large { BATCH_BYTES } else { IDLE_RECEIVE_BYTES };
+        let bytes = if is_large { ENCRYPT_BATCH_BYTES } else { IDLE_RECEIVE_BYTES };
         let buf = self.tls_records.take().filter(|buf| buf.len() == bytes);
         let buf = buf.unwrap_or_else(|| Buf::unpooled(bytes));
         match ring.recv_some(self.conn, TLS_RECORDS_TOKEN, buf, 0..bytes) {

@@ -17,7 +17,7 @@
 mod encrypted;
 mod share;
 
-use ebb_dataplane_protocol::auth::{Ends, Hello};
+use ebb_dataplane_protocol::auth::{ConnectionAddresses, Hello};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_ring::{Buf, ConnId, Event, Reactor, Refusal, Rejected, Segments, Token};
 use ebb_rpc::Identity;
@@ -227,7 +227,7 @@ impl Net {
     }
 
     /// Returns the addresses of both ends of an incoming connection, as this side sees them.
-    pub(super) fn endpoints(&self, conn: ConnId) -> Option<Ends> {
+    pub(super) fn endpoints(&self, conn: ConnId) -> Option<ConnectionAddresses> {
         Some(handshake::ends(self.ring.peer(conn)?, self.ring.local(conn)?))
     }
 

@@ -6,7 +6,7 @@ use crate::limits::KEY_BYTES_MAX;
 use crate::state::tables::Ctx;
 use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
-use ebb_metaplane_protocol::flush::{ForeignObject, IngestAttrs, IngestObject, More};
+use ebb_metaplane_protocol::flush::{ForeignObject, IngestAttrs, IngestObject, RareAttrs};
 use ebb_metaplane_protocol::{FileKind, FsResult};
 
 /// Bytes that a conflict name leaves free in its S3 key, for the suffix `/<offset>-<length>`. The
@@ -129,9 +129,9 @@ impl Ctx<'_> {
             uid: object.attrs.uid,
             gid: object.attrs.gid,
             mtime: self.now,
-            more: More::None,
-            complete: true,
-            foreign: false,
+            more: RareAttrs::None,
+            is_from_head: true,
+            has_foreign_metadata: false,
         };
         let id = self.create_inode_from_s3(parent, name, None, &attrs)?;
         let now = self.now;

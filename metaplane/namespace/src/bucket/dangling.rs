@@ -18,17 +18,17 @@
 //!
 //! All other requests proceed. After the expiry, the key gets a final check
 //! ([`Mutation::FinalCheck`]). An object that a dangling request has created is overwritten or
-//! deleted like any other object of this cluster. A key with [`DANGLING_PER_KEY_MAX`] dangling
+//! deleted like any other object of this cluster. A key with [`DANGLING_REQUESTS_PER_KEY_MAX`] dangling
 //! requests starts no further request.
 
 use crate::Reader;
 use crate::bucket::key_state::{ExpectedObject, KeyState, Mutation};
-use crate::limits::DANGLING_PER_KEY_MAX;
+use crate::limits::DANGLING_REQUESTS_PER_KEY_MAX;
 use crate::state::counters::Counter;
 use crate::state::inode::Inode;
 use crate::state::tables::{Ctx, KEY_STATE_TABLE, after, corrupt};
-use ebb_dataplane_protocol::{Backing, InodeId, LayoutVersion, STRIPE_BYTES, codec};
-use ebb_metaplane_protocol::flush::LeftOver;
+use ebb_dataplane_protocol::{BackingObject, InodeId, LayoutVersion, STRIPE_BYTES, codec};
+use ebb_metaplane_protocol::flush::LateObject;
 use ebb_metaplane_protocol::{FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -176,7 +176,8 @@ impl KeyState {
     /// Whether the key has the maximum number of lost requests. Expired requests count until the
     /// key's final check, because S3 may have executed them.
     fn has_max_dangling_requests(&self) -> bool {
-        self.dangling.iter().map(|d| d.requests.len()).sum::<usize>() >= DANGLING_PER_KEY_MAX
+        self.dangling.iter().map(|d| d.requests.len()).sum::<usize>()
+            >= DANGLING_REQUESTS_PER_KEY_MAX
     }
 
     /// Chooses an upload method whose object no lost request can overwrite. `None`: no method is
@@ -263,7 +264,7 @@ impl Reader<'_> {
 
     /// Whether `nonce` belongs to a request for this S3 key that the leader has given up on. An
     /// object with that nonce shows that S3 executed the request late.
-    pub fn is_given_up(&self, s3_key: &str, nonce: u128) -> FsResult<bool> {
+    pub fn is_dangling_request(&self, s3_key: &str, nonce: u128) -> FsResult<bool> {
         let state = self.key_state(s3_key)?;
         Ok(state.is_some_and(|k| {
             k.dangling.iter().any(|d| d.requests.iter().any(|(n, _)| *n == nonce))
@@ -278,7 +279,7 @@ impl Ctx<'_> {
     /// If the object has replaced the backing object of its own file, it becomes the new backing
     /// object. That is safe, because it was built from the old one, and the data that was dirty
     /// then is still dirty on the data nodes. The file doesn't become clean.
-    pub(crate) fn record_late_object(&mut self, s3_key: &str, found: &LeftOver) -> FsResult<()> {
+    pub(crate) fn record_late_object(&mut self, s3_key: &str, found: &LateObject) -> FsResult<()> {
         let mut state = self.read().key_state_or_owner(s3_key)?;
         let what = state.take_landed_request(found.nonce);
         state.expected = ExpectedObject::Etag(found.etag.clone());
@@ -290,7 +291,7 @@ impl Ctx<'_> {
         let Some(mut n) = self.read().find_inode(inode)? else { return Ok(()) };
         let Some(b) = n.layout.backing.clone().filter(|b| b.key == s3_key) else { return Ok(()) };
         n.layout.version = LayoutVersion(n.layout.version.0 + 1);
-        n.layout.backing = Some(Backing {
+        n.layout.backing = Some(BackingObject {
             key: b.key.clone(),
             etag: found.etag.clone(),
             length: found.length,

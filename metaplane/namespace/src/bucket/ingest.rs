@@ -12,10 +12,14 @@ use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::{Directory, Origin};
 use crate::state::tables::*;
 use crate::tree::directory::check_name;
-use ebb_dataplane_protocol::{Backing, ContentId, Generation, InodeId, LayoutVersion, Lineage};
+use ebb_dataplane_protocol::{
+    BackingObject, ContentId, Generation, InodeId, LayoutVersion, Lineage,
+};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::IngestPage;
-use ebb_metaplane_protocol::flush::{Adopt, ForeignObject, IngestAttrs, IngestEntry, IngestObject};
+use ebb_metaplane_protocol::flush::{
+    ForeignObject, IngestAttrs, IngestEntry, IngestObject, OutsideChange,
+};
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
@@ -87,7 +91,7 @@ impl Ctx<'_> {
             return Ok(());
         }
         let object = e.object.as_ref().filter(|o| !o.etag.is_empty());
-        if let Some(existing) = self.read().holder(dir, &e.name)? {
+        if let Some(existing) = self.read().name_owner(dir, &e.name)? {
             if is_dir || !self.read().is_obsolete_empty_dir(existing)? {
                 let kind = self.read().find_inode(existing)?.map(|n| n.is_dir());
                 if kind == Some(!is_dir) && !self.is_own_key(&s3_key, is_dir, listed_at)? {
@@ -106,7 +110,7 @@ impl Ctx<'_> {
             return Ok(());
         }
         let id = self.create_inode_from_s3(dir, &e.name, object, &e.attrs)?;
-        match e.attrs.more.link().filter(|_| e.attrs.complete) {
+        match e.attrs.more.link().filter(|_| e.attrs.is_from_head) {
             Some(tag) => self.merge_by_link_tag(id, tag),
             None => Ok(()),
         }
@@ -188,7 +192,7 @@ impl Ctx<'_> {
         }
         n.attrs_complete = false;
         if let Some(o) = object {
-            n.layout.backing = Some(Backing {
+            n.layout.backing = Some(BackingObject {
                 key: o.key.clone(),
                 etag: o.etag.clone(),
                 length: o.size,
@@ -199,7 +203,7 @@ impl Ctx<'_> {
             n.size = if is_dir { 0 } else { o.size };
         }
         self.set_attrs(&mut n, attrs);
-        self.inherit_parent_policy(&mut n, attrs.complete && object.is_none())?;
+        self.inherit_parent_policy(&mut n, attrs.is_from_head && object.is_none())?;
         self.save(LoadedInode::created(n))?;
         if let Some(o) = object {
             self.set_owner(&o.key, id);
@@ -239,7 +243,7 @@ impl Ctx<'_> {
             Some(b) => b.etag == etag,
             None => n.is_dir(),
         };
-        if n.attrs_complete || !attrs.complete || !same {
+        if n.attrs_complete || !attrs.is_from_head || !same {
             return Ok(());
         }
         // A listing shows symbolic links and special files as regular files, so the HEAD may
@@ -258,7 +262,7 @@ impl Ctx<'_> {
             .flatten();
         if let Some(k) = &marker {
             n.layout.backing =
-                Some(Backing { key: k.clone(), etag: etag.to_owned(), length: 0, limit: 0 });
+                Some(BackingObject { key: k.clone(), etag: etag.to_owned(), length: 0, limit: 0 });
         }
         self.save(n)?;
         if let Some(k) = marker {
@@ -275,7 +279,7 @@ impl Ctx<'_> {
     ///
     /// The inode must still be in the state that the leader saw, and have no dirty data. A changed
     /// name or changed attributes are allowed, and stay dirty.
-    pub(crate) fn apply_outside_change(&mut self, a: &Adopt) -> FsResult<bool> {
+    pub(crate) fn apply_outside_change(&mut self, a: &OutsideChange) -> FsResult<bool> {
         let Some(mut n) = self.read().find_inode(a.inode)? else { return Ok(false) };
         let Some(backing) = n.layout.backing.clone() else { return Ok(false) };
         let untouched = match n.phase {
@@ -311,7 +315,7 @@ impl Ctx<'_> {
                 n.layout.content = ContentId(n.layout.content.0 + 1);
                 n.layout.lineage = Lineage(n.layout.lineage.0 + 1);
                 n.layout.version = LayoutVersion(n.layout.version.0 + 1);
-                n.layout.backing = Some(Backing {
+                n.layout.backing = Some(BackingObject {
                     key: backing.key.clone(),
                     etag: o.etag.clone(),
                     length: o.size,
@@ -336,7 +340,7 @@ impl Ctx<'_> {
                     self.set_attrs(&mut n, &o.attrs);
                 }
                 n.advance_ctime(self.now);
-                n.set_foreign(o.attrs.foreign);
+                n.set_foreign(o.attrs.has_foreign_metadata);
                 n.set_base_replaced(false);
                 let linked = n.has_links();
                 self.save(n)?;
@@ -380,7 +384,7 @@ impl Ctx<'_> {
     fn adopt_hard_link_change(
         &mut self,
         link: LoadedInode,
-        backing: &Backing,
+        backing: &BackingObject,
         object: Option<&ForeignObject>,
     ) -> FsResult<()> {
         if object.is_some_and(|o| o.etag == backing.etag) {
@@ -421,8 +425,8 @@ fn set_attrs(n: &mut Inode, attrs: &IngestAttrs, now: Time) {
     n.atime = attrs.mtime;
     // An object's mtime may be in the future, but the ctime must not be.
     n.ctime = attrs.mtime.min(now);
-    n.attrs_complete = attrs.complete;
-    n.set_foreign(attrs.foreign);
+    n.attrs_complete = attrs.is_from_head;
+    n.set_foreign(attrs.has_foreign_metadata);
     if let (true, Some(target)) = (attrs.kind.is_inline(), attrs.more.target()) {
         n.target = target[..target.len().min(SYMLINK_BYTES_MAX)].to_vec();
         n.size = attrs.kind.inline_size(&n.target);

@@ -20,7 +20,8 @@ use crate::state::tables::*;
 use ebb_dataplane_protocol::control::PutCondition;
 use ebb_dataplane_protocol::{Generation, InodeId, codec};
 use ebb_metaplane_protocol::flush::{
-    AttemptResult, KeyWork, KeyWorkKind, Notice, SHORT_LIVED_PUT_LANDS_MS, UploadMethod,
+    AttemptResult, KeyWork, KeyWorkKind, PrimaryNotice, SHORT_LIVED_PUT_EFFECT_DELAY_MAX_MS,
+    UploadMethod,
 };
 use ebb_metaplane_protocol::{FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -56,7 +57,7 @@ pub(crate) struct Attempt {
     /// they support for each method.
     pub(crate) method: Option<UploadMethod>,
     /// The request is a PUT with a short-lived signature: S3 executes it within
-    /// [`SHORT_LIVED_PUT_LANDS_MS`] or never, whatever its sender does.
+    /// [`SHORT_LIVED_PUT_EFFECT_DELAY_MAX_MS`] or never, whatever its sender does.
     pub(crate) is_short_lived: bool,
 }
 
@@ -371,8 +372,11 @@ impl Ctx<'_> {
             return self.update_delete_decision(&s3_key);
         }
         a.ambiguous = true;
-        let valid_ms =
-            if a.is_short_lived { valid_ms.min(SHORT_LIVED_PUT_LANDS_MS) } else { valid_ms };
+        let valid_ms = if a.is_short_lived {
+            valid_ms.min(SHORT_LIVED_PUT_EFFECT_DELAY_MAX_MS)
+        } else {
+            valid_ms
+        };
         a.valid_ns = i64::try_from(valid_ms.saturating_mul(1_000_000)).unwrap_or(i64::MAX);
         self.put_key(&s3_key, &state)
     }
@@ -409,7 +413,7 @@ impl Ctx<'_> {
                         self.put_key(&s3_key, &state)?;
                         self.import_foreign_object(&s3_key, object)?;
                     }
-                    AttemptResult::LeftOver(found) => {
+                    AttemptResult::LateObject(found) => {
                         self.put_key(&s3_key, &state)?;
                         self.record_late_object(&s3_key, found)?;
                     }
@@ -427,7 +431,7 @@ impl Ctx<'_> {
             }
             Mutation::FinalCheck => {
                 self.put_key(&s3_key, &state)?;
-                if let AttemptResult::LeftOver(found) = result {
+                if let AttemptResult::LateObject(found) = result {
                     self.record_late_object(&s3_key, found)?;
                 }
                 // If the final check has failed, the expired requests stay, so that it is repeated.
@@ -520,7 +524,7 @@ impl Ctx<'_> {
         }
         self.delete_inode_records(n)?;
         if file {
-            self.queue_primary_notice(Notice::Drop { inode, alloc_limit })?;
+            self.queue_primary_notice(PrimaryNotice::Drop { inode, alloc_limit })?;
         }
         Ok(())
     }

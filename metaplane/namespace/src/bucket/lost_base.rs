@@ -12,10 +12,11 @@ use crate::bucket::key_state::ExpectedObject;
 use crate::state::dirtiness::Phase;
 use crate::state::inode::LoadedInode;
 use crate::state::tables::Ctx;
-use ebb_dataplane_protocol::{Backing, InodeId, Lineage};
+use ebb_dataplane_protocol::{BackingObject, InodeId, Lineage};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::flush::{
-    Adopt, BaseChange, BaseFound, ForeignObject, IngestAttrs, IngestObject, More, Rescue,
+    BaseChange, BaseKeyContent, ForeignObject, IngestAttrs, IngestObject, OutsideChange, RareAttrs,
+    Rescue,
 };
 use ebb_metaplane_protocol::{FileKind, FsResult};
 
@@ -27,7 +28,7 @@ impl Ctx<'_> {
         // only a copy of the file's.
         let id = self.read().file_of(c.inode)?;
         let Some(mut n) = self.read().find_inode(id)? else { return Ok(()) };
-        let same = |b: &Backing| b.key == c.key && b.etag == c.etag;
+        let same = |b: &BackingObject| b.key == c.key && b.etag == c.etag;
         let busy = self.read().key_state(&c.key)?.is_some_and(|k| k.attempt.is_some());
         if busy || !n.layout.backing.as_ref().is_some_and(same) {
             // The report is outdated, or a request for the key is in flight. In the latter case the
@@ -37,12 +38,12 @@ impl Ctx<'_> {
         let object = match &c.found {
             // One of our own lost uploads has replaced the backing object. It was built from that
             // object, so no data is lost.
-            BaseFound::LeftOver(found) => return self.record_late_object(&c.key, found),
-            BaseFound::Foreign(object) => Some(object.clone()),
-            BaseFound::Gone => None,
+            BaseKeyContent::LateObject(found) => return self.record_late_object(&c.key, found),
+            BaseKeyContent::Foreign(object) => Some(object.clone()),
+            BaseKeyContent::Gone => None,
         };
         let (lineage, old_etag) = (n.layout.lineage, Some(c.etag.clone()));
-        let change = Adopt { inode: id, lineage, old_etag, object };
+        let change = OutsideChange { inode: id, lineage, old_etag, object };
         // If the file was renamed, the other program changed the object of the old name. That must
         // not replace the file under its new name.
         let renamed = self.read().target_key(&n)?.as_deref() != Some(c.key.as_str());
@@ -145,9 +146,9 @@ impl Ctx<'_> {
             uid: n.uid,
             gid: n.gid,
             mtime: n.mtime,
-            more: More::of(None, self.read().xattrs(&n)?, None),
-            complete: true,
-            foreign: false,
+            more: RareAttrs::of(None, self.read().xattrs(&n)?, None),
+            is_from_head: true,
+            has_foreign_metadata: false,
         };
         let replaced = n.is_base_replaced();
         if named {

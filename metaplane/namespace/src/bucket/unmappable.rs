@@ -12,7 +12,7 @@ use crate::state::tables::{
 };
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsResult;
-use ebb_metaplane_protocol::job::RESERVED;
+use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
 
 /// Maximum number of unmappable keys (S3 keys that no path can show) that one check of a directory
 /// reads. Usually the first one already blocks the operation.
@@ -47,7 +47,7 @@ impl Ctx<'_> {
     /// Records an S3 key or prefix from the listing of `dir` that can't get a name in that
     /// directory.
     pub(crate) fn note_unmappable(&mut self, dir: InodeId, name: &[u8], s3_key: &str) {
-        if !(dir == InodeId::ROOT && name == RESERVED) {
+        if !(dir == InodeId::ROOT && name == RESERVED_DIR_NAME) {
             self.kv.put(&key(UNMAPPABLE_KEY_TABLE, &[s3_key.as_bytes()]), &[]);
         }
     }

@@ -9,43 +9,44 @@ use crate::state::tables::*;
 use crate::users::job::Job;
 use ebb_dataplane_protocol::{HandleId, InodeId, NodeId, PgId, Sequence, SessionId, codec};
 use ebb_metaplane_protocol::FsResult;
-use ebb_metaplane_protocol::check::Rule;
+use ebb_metaplane_protocol::check::Invariant;
 
 impl Reader<'_> {
     /// Describes each derived record, such as a dirty queue entry, that an inode should have but
     /// lacks.
-    pub(crate) fn missing_derived_records(&self, n: &Inode) -> FsResult<Vec<(Rule, String)>> {
+    pub(crate) fn missing_derived_records(&self, n: &Inode) -> FsResult<Vec<(Invariant, String)>> {
         let mut missing = Vec::new();
         if let Some((since, stage)) = n.dirty_queue_position() {
             let place = key(DIRTY_QUEUE_TABLE, &[&be_time(since), &be(n.id.0)]);
             if self.0.get(&place).as_deref() != Some(&[stage]) {
-                missing.push((Rule::Queue, "not at its place in the dirty queue".to_owned()));
+                missing.push((Invariant::Queue, "not at its place in the dirty queue".to_owned()));
             }
         }
         for pg in self.groups_with_dirty_data(n)? {
             if !self.had_dirty_data_at(pg, n.id, u64::MAX)? {
-                missing.push((Rule::Held, format!("group {pg} has it, but doesn't list it")));
+                missing.push((Invariant::Held, format!("group {pg} has it, but doesn't list it")));
             }
         }
         if let Some(b) = n.layout.backing.as_ref()
             && self.must_own_its_object(n)?
             && self.owner_of(&b.key)? != Some(n.id)
         {
-            missing.push((Rule::Owner, format!("it does not own its object at '{}'", b.key)));
+            missing.push((Invariant::Owner, format!("it does not own its object at '{}'", b.key)));
         }
         if let Some(file) = n.link_of()
             && self.0.get(&key(HARD_LINK_TABLE, &[&be(file.0), &be(n.id.0)])).is_none()
         {
-            missing.push((Rule::Links, format!("file {file} doesn't list this name")));
+            missing.push((Invariant::Links, format!("file {file} doesn't list this name")));
         }
         if n.is_in_job() != self.belongs_to_job(n)? {
-            missing.push((Rule::Job, "wrongly marked as in a job, or as not in one".to_owned()));
+            missing
+                .push((Invariant::Job, "wrongly marked as in a job, or as not in one".to_owned()));
         }
         if n.has_xattrs() && !matches!(self.xattr_record(n.id), Ok(Some(_))) {
-            missing.push((Rule::Xattrs, "its extended attributes are missing".to_owned()));
+            missing.push((Invariant::Xattrs, "its extended attributes are missing".to_owned()));
         }
         if n.has_inline_data() && self.layout_of(n).is_err() {
-            missing.push((Rule::InlineData, "its bytes are missing".to_owned()));
+            missing.push((Invariant::InlineData, "its bytes are missing".to_owned()));
         }
         Ok(missing)
     }
@@ -64,14 +65,17 @@ impl Reader<'_> {
         &self,
         k: &[u8],
         v: &[u8],
-    ) -> FsResult<Option<(Rule, String)>> {
+    ) -> FsResult<Option<(Invariant, String)>> {
         let wrong = |rule, what: String| Ok(Some((rule, what)));
         match k[0] {
             HARD_LINK_TABLE => {
                 let (file, id) = (InodeId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
                 let of = self.find_inode(id)?.and_then(|n| n.link_of());
                 if of != Some(file) {
-                    return wrong(Rule::Links, format!("inode {id} is no other name of {file}"));
+                    return wrong(
+                        Invariant::Links,
+                        format!("inode {id} is no other name of {file}"),
+                    );
                 }
             }
             LINK_TAG_TABLE => {
@@ -80,7 +84,7 @@ impl Reader<'_> {
                 let says = self.find_inode(id)?.filter(|n| n.is_file()).map(|n| n.target.clone());
                 if says.as_deref() != Some(&k[1..]) {
                     let what = format!("inode {id} was not found with these other names");
-                    return wrong(Rule::Links, what);
+                    return wrong(Invariant::Links, what);
                 }
             }
             DIRTY_QUEUE_TABLE => {
@@ -88,7 +92,10 @@ impl Reader<'_> {
                 let queued = self.find_inode(id)?.and_then(|n| n.dirty_queue_position());
                 let says = v.first().map(|&stage| (since, stage));
                 if queued.is_none() || queued != says {
-                    return wrong(Rule::Queue, format!("inode {id} is queued at a wrong place"));
+                    return wrong(
+                        Invariant::Queue,
+                        format!("inode {id} is queued at a wrong place"),
+                    );
                 }
             }
             PG_DIRTY_INODE_TABLE => {
@@ -97,7 +104,7 @@ impl Reader<'_> {
                 let n = self.find_inode(id)?;
                 let held = n.map(|n| self.groups_with_dirty_data(&n)).transpose()?;
                 if !held.is_some_and(|groups| groups.contains(&pg)) {
-                    return wrong(Rule::Held, format!("group {pg} does not hold inode {id}"));
+                    return wrong(Invariant::Held, format!("group {pg} does not hold inode {id}"));
                 }
             }
             KEY_OWNER_TABLE => {
@@ -111,7 +118,7 @@ impl Reader<'_> {
                 if !went && backing.is_none_or(|b| b.key.as_bytes() != &k[1..]) {
                     let what =
                         format!("inode {id} has no object at {}", super::quoted_name(&k[1..]));
-                    return wrong(Rule::Owner, what);
+                    return wrong(Invariant::Owner, what);
                 }
             }
             CLIENT_SESSION_TABLE => {
@@ -119,7 +126,7 @@ impl Reader<'_> {
                 let client = self.session(id)?.map(|s| s.client.to_be_bytes());
                 if client.as_ref().map(<[u8; 16]>::as_slice) != Some(&k[1..]) {
                     return wrong(
-                        Rule::Session,
+                        Invariant::Session,
                         format!("a client has session {id} of another one"),
                     );
                 }
@@ -129,11 +136,11 @@ impl Reader<'_> {
                 let live = self.session(id)?.is_some_and(|s| s.answered_below <= sequence);
                 if !live {
                     return wrong(
-                        Rule::Reply,
+                        Invariant::Reply,
                         format!("reply {sequence} of session {id} is not needed"),
                     );
                 }
-                self.remembered(id, sequence)?;
+                self.remembered_reply(id, sequence)?;
             }
             SESSION_HANDLE_TABLE => {
                 let (session, inode) = (SessionId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
@@ -141,7 +148,7 @@ impl Reader<'_> {
                 let h = self.handle(session, id)?;
                 if h.is_none_or(|h| h.inode != inode || v != [u8::from(h.write)]) {
                     return wrong(
-                        Rule::Handle,
+                        Invariant::Handle,
                         format!("session {session} has no such handle {id}"),
                     );
                 }
@@ -150,27 +157,33 @@ impl Reader<'_> {
                 let (inode, id) = (InodeId(u64_at(k, 1)?), HandleId(u64_at(k, 9)?));
                 let h = self.handle(SessionId(u64_at(v, 0)?), id)?;
                 if h.is_none_or(|h| h.inode != inode) {
-                    return wrong(Rule::Handle, format!("inode {inode} has no such handle {id}"));
+                    return wrong(
+                        Invariant::Handle,
+                        format!("inode {inode} has no such handle {id}"),
+                    );
                 }
             }
             OPEN_LEASE_SESSION_TABLE => {
                 let session = SessionId(u64_at(k, 1)?);
                 if self.session(session)?.is_none() {
                     let what = format!("open leases of session {session}, which doesn't exist");
-                    return wrong(Rule::Session, what);
+                    return wrong(Invariant::Session, what);
                 }
             }
             UNLINKED_LEASED_TABLE => {
                 let inode = InodeId(u64_at(k, 1)?);
                 if self.find_inode(inode)?.is_none_or(|n| !n.is_file() || n.nlink > 0) {
                     let what = format!("inode {inode} is kept for open leases, but has a name");
-                    return wrong(Rule::Handle, what);
+                    return wrong(Invariant::Handle, what);
                 }
             }
             JOB_TABLE => {
                 let job: Job = codec::decode(v).map_err(|_| corrupt("job"))?;
                 if self.find_inode(job.dir)?.is_none() {
-                    return wrong(Rule::Job, format!("a job whose directory {} is gone", job.dir));
+                    return wrong(
+                        Invariant::Job,
+                        format!("a job whose directory {} is gone", job.dir),
+                    );
                 }
             }
             SESSION_LOCK_TABLE => {
@@ -178,7 +191,7 @@ impl Reader<'_> {
                 let held = self.locks(inode)?.iter().any(|h| h.session == session);
                 if !held || !self.session_has_open(session, inode) {
                     let what = format!("session {session} has no lock on inode {inode}");
-                    return wrong(Rule::Handle, what);
+                    return wrong(Invariant::Handle, what);
                 }
             }
             LOCK_TABLE => {
@@ -186,7 +199,7 @@ impl Reader<'_> {
                 for h in self.locks(inode)? {
                     if !self.has_locks(h.session, inode) {
                         let what = format!("a lock of session {} on inode {inode}", h.session);
-                        return wrong(Rule::Handle, what);
+                        return wrong(Invariant::Handle, what);
                     }
                 }
             }
@@ -195,14 +208,14 @@ impl Reader<'_> {
                 let says = self.find_inode(id)?.is_some_and(|n| n.has_xattrs());
                 if !says || self.xattr_record(id).is_err() {
                     let what = format!("extended attributes of inode {id}, which has none");
-                    return wrong(Rule::Xattrs, what);
+                    return wrong(Invariant::Xattrs, what);
                 }
             }
             INLINE_DATA_TABLE => {
                 let id = InodeId(u64_at(k, 1)?);
                 if !self.find_inode(id)?.is_some_and(|n| n.has_inline_data()) {
                     return wrong(
-                        Rule::InlineData,
+                        Invariant::InlineData,
                         format!("inline data of inode {id}, which has none"),
                     );
                 }
@@ -213,7 +226,7 @@ impl Reader<'_> {
                 let attempt = self.key_state(s3_key)?.and_then(|s| s.attempt);
                 if nonce.is_none() || attempt.map(|a| a.nonce) != nonce {
                     return wrong(
-                        Rule::Attempt,
+                        Invariant::Attempt,
                         format!("no such attempt is in flight at '{s3_key}'"),
                     );
                 }
@@ -222,7 +235,7 @@ impl Reader<'_> {
                 let s3_key = std::str::from_utf8(&k[9..]).map_err(|_| corrupt("tombstone"))?;
                 time_at(v, 0)?;
                 if self.tombstone(s3_key)? != Some(u64_at(k, 1)?) {
-                    return wrong(Rule::Tombstone, format!("an old delete of '{s3_key}'"));
+                    return wrong(Invariant::Tombstone, format!("an old delete of '{s3_key}'"));
                 }
             }
             DEDUP_WINDOW_TABLE => {
@@ -230,7 +243,7 @@ impl Reader<'_> {
                 if usize::from(pg.0) >= self.map()?.pgs.len() {
                     let what =
                         format!("writes of session {session} in group {pg}, which doesn't exist");
-                    return wrong(Rule::Map, what);
+                    return wrong(Invariant::Map, what);
                 }
             }
             NODE_BOOT_TABLE => {
@@ -238,7 +251,7 @@ impl Reader<'_> {
                 self.node_boot(node)?;
                 if self.map()?.node(node).is_none() {
                     return wrong(
-                        Rule::Map,
+                        Invariant::Map,
                         format!("a process of node {node}, which isn't in the map"),
                     );
                 }

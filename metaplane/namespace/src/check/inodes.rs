@@ -9,8 +9,8 @@ use crate::state::inode::Inode;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{Incarnation, InodeId};
 use ebb_metaplane_protocol::FsResult;
-use ebb_metaplane_protocol::check::{Repair, Rule};
-use ebb_metaplane_protocol::shards::of_inode;
+use ebb_metaplane_protocol::check::{Invariant, Repair};
+use ebb_metaplane_protocol::shards::shard_of_inode;
 
 /// The counts in a directory's inode that can be recomputed from its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -42,7 +42,7 @@ impl Reader<'_> {
         let mut sum = SubtreeSummary::default();
         let mut from = Vec::new();
         loop {
-            let page = self.entries_held(dir, &from, super::RECORDS_PER_STEP)?;
+            let page = self.entries_with_owners(dir, &from, super::RECORDS_PER_STEP)?;
             let Some((last, _)) = page.last() else { return Ok(sum) };
             from.clone_from(last);
             for (name, id) in page {
@@ -64,7 +64,7 @@ impl Reader<'_> {
         }
         let dir = self.find_inode(n.parent)?;
         let is_dir = dir.as_ref().is_some_and(|d| d.is_dir() && d.nlink > 0);
-        if !is_dir || self.holder(n.parent, &n.name)? != Some(n.id) {
+        if !is_dir || self.name_owner(n.parent, &n.name)? != Some(n.id) {
             return Ok(TreePosition::Lost);
         }
         if !n.is_dir() {
@@ -148,7 +148,7 @@ impl Check {
         }
         let incarnation = Incarnation(r.counter(Counter::Incarnation)? as u16);
         let shard = r.shard()?;
-        let is_own = of_inode(id, shard.count) == shard.own;
+        let is_own = shard_of_inode(id, shard.count) == shard.own;
         if is_own
             && id
                 == InodeId::new(id.origin(), incarnation, id.0 & ((1 << InodeId::COUNTER_BITS) - 1))
@@ -174,28 +174,28 @@ impl Check {
                 TreePosition::Named => {}
                 TreePosition::Lost => {
                     let what = format!("inode {id} has no entry {name} in directory {}", n.parent);
-                    found(finding(Rule::Orphan, what, Repair::Orphan(id)));
+                    found(finding(Invariant::Orphan, what, Repair::Orphan(id)));
                 }
                 TreePosition::Unreachable => {
                     let what = format!("directory {id} {name} is not below the root");
-                    found(finding(Rule::Loop, what, Repair::Orphan(id)));
+                    found(finding(Invariant::Loop, what, Repair::Orphan(id)));
                 }
             }
         } else if !r.is_still_referenced(&n) {
             let what = format!("inode {id} has no name and is not open");
-            found(finding(Rule::Unnamed, what, Repair::Orphan(id)));
+            found(finding(Invariant::Unnamed, what, Repair::Orphan(id)));
         }
         if let Some(file) = n.link_of()
             && !r.find_inode(file)?.is_some_and(|f| may_have_links(&f))
         {
             let what = format!("inode {id} {name} is a name of file {file}, which doesn't exist");
-            found(finding(Rule::Links, what, Repair::Orphan(id)));
+            found(finding(Invariant::Links, what, Repair::Orphan(id)));
         }
         if may_have_links(&n) {
             let links = r.count_file_names(&n)?;
             if n.nlink != links {
                 let what = format!("file {id} {name} has {} links and not {links}", n.nlink);
-                found(finding(Rule::Links, what, derive.clone()));
+                found(finding(Invariant::Links, what, derive.clone()));
             }
         }
         if let Some(d) = &n.dir {
@@ -203,20 +203,20 @@ impl Check {
             let links = 2 + below.directories;
             if n.nlink != links && n.nlink > 0 {
                 let what = format!("directory {id} {name} has {} links and not {links}", n.nlink);
-                found(finding(Rule::Links, what, derive.clone()));
+                found(finding(Invariant::Links, what, derive.clone()));
             }
             let incomplete = below.incomplete + u64::from(!d.is_complete());
             if d.incomplete != incomplete {
                 let what =
                     format!("directory {id} {name}: {} unlisted, not {incomplete}", d.incomplete);
-                found(finding(Rule::Listed, what, derive.clone()));
+                found(finding(Invariant::Listed, what, derive.clone()));
             }
             if d.deepest < below.deepest {
                 let what = format!(
                     "directory {id} {name}: the keys below have up to {} bytes, not {}",
                     below.deepest, d.deepest
                 );
-                found(finding(Rule::Depth, what, derive.clone()));
+                found(finding(Invariant::Depth, what, derive.clone()));
             }
         }
         for (rule, what) in r.missing_derived_records(&n)? {
@@ -227,20 +227,20 @@ impl Check {
                 "inode {id}: generation {} below clean {}",
                 n.generation, n.layout.clean_generation
             );
-            found(finding(Rule::Clean, what, None));
+            found(finding(Invariant::Clean, what, None));
         }
         if !r.is_validly_clean(&n, self.has_dir_renames)? {
             let what = format!("inode {id} {name} is clean, but S3 doesn't have it under its path");
-            found(finding(Rule::Clean, what, Repair::Dirty(id)));
+            found(finding(Invariant::Clean, what, Repair::Dirty(id)));
         }
         if !r.has_attempt(&n)? {
             let what = format!("inode {id} {name} is being flushed without an attempt");
-            found(finding(Rule::Flush, what, Repair::Flush(id)));
+            found(finding(Invariant::Flush, what, Repair::Flush(id)));
         }
         let told = self.truncate_notices.as_ref().is_none_or(|told| told.contains(&id));
         if !n.layout.truncates.is_empty() && !told {
             let what = format!("inode {id} {name} was truncated, but has no notice");
-            found(finding(Rule::Truncate, what, derive));
+            found(finding(Invariant::Truncate, what, derive));
         }
         Ok(())
     }
@@ -257,7 +257,7 @@ impl Check {
         let name = &k[9..];
         if let Some(why) = r.dir_entry_defect(dir, name, id)? {
             let what = format!("directory {dir} has {} for inode {id}: {why}", quoted_name(name));
-            found(finding(Rule::Name, what, Repair::Name(dir, name.to_vec())));
+            found(finding(Invariant::Name, what, Repair::Name(dir, name.to_vec())));
         }
         Ok(())
     }

@@ -1,5 +1,5 @@
 //! `ebb fsck` of the namespace. Checks every record of a consistent state against the rules that
-//! connect the tables ([`ebb_metaplane_protocol::check::Rule`]), and suggests repairs.
+//! connect the tables ([`ebb_metaplane_protocol::check::Invariant`]), and suggests repairs.
 //!
 //! A check reads each table once, in order, and looks up the records that each one refers to. So
 //! its memory is bounded (I9), whatever the size of the state. A record that can't be read is a
@@ -23,7 +23,7 @@ use crate::state::counters::{Counter, RECORD_COUNTERS};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, VolumeId};
 use ebb_metaplane_protocol::FsResult;
-use ebb_metaplane_protocol::check::{Checked, Finding, Repair, Rule};
+use ebb_metaplane_protocol::check::{CheckedCounts, Finding, Invariant, Repair};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of records that one call of [`Check::step`] reads.
@@ -89,7 +89,7 @@ const TABLES: [u8; 47] = [
 pub struct Check {
     table: usize,
     after: Option<Vec<u8>>,
-    checked: Checked,
+    checked: CheckedCounts,
     /// The value that each counter should have, recounted from the records read so far, by the
     /// counter's number.
     expected_counts: BTreeMap<u8, i64>,
@@ -106,7 +106,7 @@ pub struct Check {
 /// A callback that receives each inconsistency that the check finds.
 type FindingSink<'f> = &'f mut dyn FnMut(Finding);
 
-fn finding(rule: Rule, what: impl Into<String>, repair: impl Into<Option<Repair>>) -> Finding {
+fn finding(rule: Invariant, what: impl Into<String>, repair: impl Into<Option<Repair>>) -> Finding {
     Finding { rule, what: what.into(), repair: repair.into() }
 }
 
@@ -122,7 +122,7 @@ impl Check {
     }
 
     /// Returns how many records, inodes and names the check has read so far.
-    pub fn checked(&self) -> Checked {
+    pub fn checked(&self) -> CheckedCounts {
         self.checked
     }
 
@@ -131,13 +131,13 @@ impl Check {
     pub fn step(&mut self, r: Reader<'_>, found: FindingSink<'_>) -> FsResult<bool> {
         let Some(&table) = TABLES.get(self.table) else { return Ok(false) };
         if self.table == 0 && self.after.is_none() {
-            self.has_dir_renames = r.pending_moves()? > 0;
+            self.has_dir_renames = r.pending_dir_renames()? > 0;
             self.report_unknown_tables(r, found);
             if let Err(e) = self.map(r, found) {
-                found(finding(Rule::Readable, e.to_string(), None));
+                found(finding(Invariant::Readable, e.to_string(), None));
             }
             if let Err(e) = volumes::user_table(r, found) {
-                found(finding(Rule::Readable, e.to_string(), None));
+                found(finding(Invariant::Readable, e.to_string(), None));
             }
         }
         let from = self.after.take().map(|k| after(&k));
@@ -147,7 +147,7 @@ impl Check {
             if let Err(e) = self.check_record(r, k, v, found) {
                 let what =
                     format!("table {}, key {}: {e}", char::from(table), quoted_name(&k[1..]));
-                found(finding(Rule::Readable, what, None));
+                found(finding(Invariant::Readable, what, None));
             }
         }
         match page.into_iter().last() {
@@ -171,7 +171,7 @@ impl Check {
             let table = k.first().copied().unwrap_or_default();
             if k.is_empty() || !TABLES.contains(&table) {
                 let what = format!("a record of no table: {}", quoted_name(&k));
-                found(finding(Rule::Readable, what, None));
+                found(finding(Invariant::Readable, what, None));
             }
             if table == 0xff {
                 return;
@@ -259,7 +259,7 @@ impl Check {
             let is = r.counter(counter)?;
             if is < highest {
                 let what = format!("{counter:?} is {is}, but {highest} is in use");
-                found(finding(Rule::Numbers, what, Repair::AtLeast(number, highest)));
+                found(finding(Invariant::Numbers, what, Repair::AtLeast(number, highest)));
             }
         }
         let repairs = r.counter(Counter::Repairs)?;
@@ -270,7 +270,7 @@ impl Check {
             if by != 0 {
                 let what = format!("{counter:?} is {is}, but should be {right}");
                 let repair = Repair::Count { counter: counter as u8, by, repairs };
-                found(finding(Rule::Count, what, repair));
+                found(finding(Invariant::Count, what, repair));
             }
         }
         Ok(())

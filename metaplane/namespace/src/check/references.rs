@@ -10,9 +10,9 @@ use crate::state::counters::Counter;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, NodeState, SessionId, codec};
 use ebb_metaplane_protocol::FsResult;
-use ebb_metaplane_protocol::check::{Repair, Rule};
-use ebb_metaplane_protocol::flush::Notice;
-use ebb_metaplane_protocol::shards::of_handle;
+use ebb_metaplane_protocol::check::{Invariant, Repair};
+use ebb_metaplane_protocol::flush::PrimaryNotice;
+use ebb_metaplane_protocol::shards::shard_of_handle;
 
 impl Reader<'_> {
     fn number_of(&self, prefix: &[u8]) -> u64 {
@@ -65,7 +65,7 @@ impl Check {
                 "session {id}: {} replies and {} handles, but there are {replies} and {handles}",
                 s.replies, s.handles
             );
-            found(finding(Rule::Session, what, Repair::Session(id)));
+            found(finding(Invariant::Session, what, Repair::Session(id)));
         }
         Ok(())
     }
@@ -79,7 +79,7 @@ impl Check {
     ) -> FsResult<()> {
         let id = HandleId(u64_at(k, 1)?);
         let shard = r.shard()?;
-        if of_handle(id, shard.count) == shard.own {
+        if shard_of_handle(id, shard.count) == shard.own {
             self.record_used_id(Counter::NextHandle, id.0);
         }
         let h: crate::state::client_records::Handle =
@@ -90,7 +90,7 @@ impl Check {
             && r.0.get(&open).as_deref() == Some(&be(h.session.0));
         if !told || !r.session_exists(h.session)? || r.find_inode(h.inode)?.is_none() {
             let what = format!("handle {id} of session {} and inode {}", h.session, h.inode);
-            found(finding(Rule::Handle, what, Repair::Handle(id)));
+            found(finding(Invariant::Handle, what, Repair::Handle(id)));
         }
         Ok(())
     }
@@ -104,11 +104,11 @@ impl Check {
             && r.0.get(&key(NONCE_TABLE, &[&a.nonce.to_be_bytes()])).as_deref() != Some(&k[1..])
         {
             let what = format!("the attempt in flight at '{s3_key}' can't be found by its nonce");
-            found(finding(Rule::Attempt, what, repair.clone()));
+            found(finding(Invariant::Attempt, what, repair.clone()));
         }
         if r.is_garbage(s3_key, &state, self.has_dir_renames)? {
             let what = format!("our object at '{s3_key}' has no inode, and won't be deleted");
-            found(finding(Rule::Garbage, what, repair));
+            found(finding(Invariant::Garbage, what, repair));
         }
         Ok(())
     }
@@ -125,7 +125,7 @@ impl Check {
         let sequence = u64_at(v, 0)?;
         if r.0.get(&key(TOMBSTONE_AGE_TABLE, &[&be(sequence), &k[1..]])).is_none() {
             let what = format!("the delete of '{s3_key}' has no record of its age");
-            found(finding(Rule::Tombstone, what, Repair::Tombstone(s3_key.to_owned())));
+            found(finding(Invariant::Tombstone, what, Repair::Tombstone(s3_key.to_owned())));
         }
         Ok(())
     }
@@ -133,8 +133,8 @@ impl Check {
     pub(super) fn check_notice(&mut self, k: &[u8], v: &[u8]) -> FsResult<()> {
         self.count_record(k);
         self.record_used_id(Counter::NextNotice, u64_at(k, 1)?);
-        let notice: Notice = codec::decode(v).map_err(|_| corrupt("notice"))?;
-        if let (Notice::ApplyLayout { inode, .. }, Some(told)) =
+        let notice: PrimaryNotice = codec::decode(v).map_err(|_| corrupt("notice"))?;
+        if let (PrimaryNotice::ApplyLayout { inode, .. }, Some(told)) =
             (&notice, &mut self.truncate_notices)
         {
             told.insert(*inode);
@@ -159,7 +159,11 @@ impl Check {
                 self.record_used_id(Counter::NextNode, u64::from(n.id.0));
             }
             if n.state == NodeState::Gone {
-                found(finding(Rule::Map, format!("node {} is gone, but in the map", n.id), None));
+                found(finding(
+                    Invariant::Map,
+                    format!("node {} is gone, but in the map", n.id),
+                    None,
+                ));
             }
         }
         if r.map_version()? != map.version {
@@ -168,7 +172,7 @@ impl Check {
                 map.version.0,
                 r.map_version()?.0
             );
-            found(finding(Rule::Map, what, None));
+            found(finding(Invariant::Map, what, None));
         }
         let (found_in_map, groups) = (map.pgs.len(), r.pg_count()?);
         let is_whole = found_in_map.is_multiple_of(usize::from(groups.per_pool().max(1)))
@@ -179,18 +183,18 @@ impl Check {
                 "the map has {found_in_map} groups, but the cluster has pools of {}",
                 groups.per_pool()
             );
-            found(finding(Rule::Map, what, None));
+            found(finding(Invariant::Map, what, None));
         }
         for (pg, entry) in map.pgs.iter().enumerate() {
             for m in entry.members.iter().chain(&entry.syncing) {
                 if map.node(m.node).is_none() {
                     let what = format!("group {pg} is on node {}, which doesn't exist", m.node);
-                    found(finding(Rule::Map, what, None));
+                    found(finding(Invariant::Map, what, None));
                 }
             }
         }
         if r.find_inode(InodeId::ROOT)?.is_none_or(|root| !root.is_dir()) {
-            found(finding(Rule::Readable, "there is no root directory", None));
+            found(finding(Invariant::Readable, "there is no root directory", None));
         }
         Ok(())
     }

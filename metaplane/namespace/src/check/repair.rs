@@ -11,7 +11,7 @@ use crate::state::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, codec};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::Repair;
-use ebb_metaplane_protocol::flush::Notice;
+use ebb_metaplane_protocol::flush::PrimaryNotice;
 
 /// Applies the repairs that `ebb fsck` has proposed, as part of one command.
 pub(crate) struct Repairer<'a, 'k> {
@@ -96,7 +96,7 @@ impl Repairer<'_, '_> {
             let alloc_limit = n.end_offset_on_nodes();
             let generation =
                 n.layout.truncates.iter().map(|c| c.generation).max().unwrap_or_default();
-            self.ctx.queue_primary_notice(Notice::ApplyLayout {
+            self.ctx.queue_primary_notice(PrimaryNotice::ApplyLayout {
                 inode: id,
                 generation,
                 alloc_limit,
@@ -158,7 +158,7 @@ impl Repairer<'_, '_> {
     }
 
     fn repair_name(&mut self, dir: InodeId, name: &[u8]) -> FsResult<()> {
-        let Some(id) = self.ctx.read().holder(dir, name)? else { return Ok(()) };
+        let Some(id) = self.ctx.read().name_owner(dir, name)? else { return Ok(()) };
         if self.ctx.read().dir_entry_defect(dir, name, id)?.is_none() {
             return Ok(());
         }
@@ -202,7 +202,7 @@ impl Repairer<'_, '_> {
             && self.ctx.read().find_inode(file)?.is_none_or(|f| f.nlink == 0)
         {
             // The inode is a hard link to a file that no longer exists: remove the link.
-            if self.ctx.read().holder(n.parent, &n.name)? == Some(id) {
+            if self.ctx.read().name_owner(n.parent, &n.name)? == Some(id) {
                 self.ctx.delete_entry(n.parent, &n.name);
             }
             let parent = n.parent;
@@ -222,7 +222,7 @@ impl Repairer<'_, '_> {
             self.ctx.put_entry_of(parent, &name, &n);
             return self.rebuild_derived_records(parent);
         }
-        if self.ctx.read().holder(parent, &name)? == Some(id) {
+        if self.ctx.read().name_owner(parent, &name)? == Some(id) {
             self.ctx.delete_entry(parent, &name);
         }
         self.attach_to_root_dir(n)
@@ -232,7 +232,7 @@ impl Repairer<'_, '_> {
     fn attach_to_root_dir(&mut self, mut n: LoadedInode) -> FsResult<()> {
         let (id, old) = (n.id, n.parent);
         let name = format!("lost+found-{:x}", id.0).into_bytes();
-        if self.ctx.read().holder(InodeId::ROOT, &name)?.is_some_and(|other| other != id) {
+        if self.ctx.read().name_owner(InodeId::ROOT, &name)?.is_some_and(|other| other != id) {
             return Ok(());
         }
         (n.parent, n.name) = (InodeId::ROOT, name.clone());
@@ -298,7 +298,7 @@ impl Repairer<'_, '_> {
 
     fn repair_wrongly_clean_inode(&mut self, id: InodeId) -> FsResult<()> {
         let Some(mut n) = self.ctx.read().find_inode(id)? else { return Ok(()) };
-        let moving = self.ctx.read().pending_moves()? > 0;
+        let moving = self.ctx.read().pending_dir_renames()? > 0;
         if self.ctx.read().is_validly_clean(&n, moving)? {
             return Ok(());
         }

@@ -11,7 +11,7 @@ use crate::users::quota::accounts_of;
 use crate::users::volume::paths_of;
 use ebb_dataplane_protocol::VolumeId;
 use ebb_metaplane_protocol::FsResult;
-use ebb_metaplane_protocol::check::{Repair, Rule};
+use ebb_metaplane_protocol::check::{Invariant, Repair};
 use ebb_metaplane_protocol::user_table::Limits;
 use std::collections::BTreeMap;
 
@@ -45,7 +45,7 @@ pub(super) fn user_table(r: Reader<'_>, found: FindingSink<'_>) -> FsResult<()> 
         && due.iter().all(has_limits);
     if !is_right {
         let what = "the records of volumes differ from the user table and the jobs";
-        found(finding(Rule::Volume, what, Repair::Volumes));
+        found(finding(Invariant::Volume, what, Repair::Volumes));
     }
     Ok(())
 }
@@ -62,12 +62,12 @@ impl Check {
         let by = n.charge().usage.since(Usage::default());
         accounts_of(n.volume).for_each(|id| self.used.entry(id).or_default().add(by));
         // If the inode's path can't be resolved, skip it here: the check of orphans reports that.
-        if !r.is_stamping()?
+        if !r.is_volume_pass_running()?
             && let Ok(right) = r.expected_volume_of(n)
             && right != n.volume
         {
             let what = format!("inode {} is in volume {right}, but says {}", n.id, n.volume);
-            found(finding(Rule::Volume, what, Repair::Volumes));
+            found(finding(Invariant::Volume, what, Repair::Volumes));
         }
         Ok(())
     }
@@ -88,7 +88,7 @@ impl Check {
             };
             let what = format!("volume {volume}: {}, but has {}", text(account.used), text(right));
             let (by, repairs) = (right.since(account.used), r.counter(Counter::Repairs)?);
-            found(finding(Rule::Volume, what, Repair::Usage { volume, by, repairs }));
+            found(finding(Invariant::Volume, what, Repair::Usage { volume, by, repairs }));
         }
         Ok(())
     }

@@ -16,8 +16,8 @@ use crate::users::quota::quota_account;
 use ebb_dataplane_protocol::{Incarnation, InlineData, InodeId, LayoutVersion, SessionId};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::batch::{
-    ALL, Act, Applied, BYTES_MAX, Batch, CHANGES_MAX, Change, Stat, TOKEN_BYTES_MAX,
-    origin_on_devices,
+    ALL_DELEGATIONS, BATCH_BYTES_MAX, Batch, BatchOutcome, CHANGES_PER_BATCH_MAX, Change,
+    ChangeKind, DelegatedAttrs, TOKEN_BATCH_BYTES_MAX, origin_on_devices,
 };
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::object::Etag;
@@ -51,7 +51,9 @@ fn is_valid_content(kind: FileKind, inline_data: Option<&InlineData>) -> bool {
     match (kind, inline_data) {
         (FileKind::File | FileKind::Directory, None) => true,
         (FileKind::File, Some(inline_data)) => inline_data.0.len() <= InlineData::BYTES_MAX,
-        (FileKind::Symlink, Some(to)) => kind.may_hold(&to.0) && to.0.len() <= SYMLINK_BYTES_MAX,
+        (FileKind::Symlink, Some(to)) => {
+            kind.is_valid_inline_content(&to.0) && to.0.len() <= SYMLINK_BYTES_MAX
+        }
         _ => false,
     }
 }
@@ -59,15 +61,15 @@ fn is_valid_content(kind: FileKind, inline_data: Option<&InlineData>) -> bool {
 impl Ctx<'_> {
     pub(crate) fn batch(&mut self, session: SessionId, batch: &Batch) -> FsResult<OpOutcome> {
         let bytes: usize = batch.changes.iter().map(Change::bytes).sum();
-        if batch.changes.len() > CHANGES_MAX || bytes > BYTES_MAX {
+        if batch.changes.len() > CHANGES_PER_BATCH_MAX || bytes > BATCH_BYTES_MAX {
             return Err(FsError::Invalid("the batch is too large".into()));
         }
-        if batch.is_late_in(session) {
+        if batch.is_from_earlier_session(session) {
             return self.late_batch(session, batch).map(OpOutcome::Applied);
         }
         let mut delegation_state =
             self.read().session(session)?.ok_or(FsError::SessionExpired)?.delegation_state;
-        let mut applied = Applied::default();
+        let mut applied = BatchOutcome::default();
         if batch.number > delegation_state.batch {
             delegation_state.batch = batch.number;
             let reserved = delegation_state.reservation(session);
@@ -85,11 +87,11 @@ impl Ctx<'_> {
                         dir,
                         changes,
                     )?;
-                    applied.dropped_in.extend((!is_whole).then_some(id));
+                    applied.dirs_with_dropped_changes.extend((!is_whole).then_some(id));
                 } else if let Some(mut dir) = dir {
                     dir.set_delegation(None);
                     self.save(dir)?;
-                } else if id == ALL {
+                } else if id == ALL_DELEGATIONS {
                     (
                         delegation_state.stamp,
                         delegation_state.volumes,
@@ -98,16 +100,18 @@ impl Ctx<'_> {
                 }
             }
             self.accounts().reserve(&reserved, &delegation_state.reservation(session))?;
-            if batch.must_end {
+            if batch.must_recall_delegations {
                 delegation_state.recall();
             } else if delegation_state.recalled_bytes.is_none() {
-                applied.delegated = self.delegate(session, &mut delegation_state, &batch.wanted)?;
+                applied.delegated_dirs =
+                    self.delegate(session, &mut delegation_state, &batch.wanted_delegations)?;
             }
         }
-        let made = batch.changes.iter().filter(|c| matches!(c.act, Act::Make { .. })).count();
+        let made =
+            batch.changes.iter().filter(|c| matches!(c.act, ChangeKind::Make { .. })).count();
         let wanted = RESERVED_INODE_NUMBERS_MIN.max(3 * made as u64);
         if !delegation_state.volumes.is_empty()
-            && applied.dropped_in.is_empty()
+            && applied.dirs_with_dropped_changes.is_empty()
             && delegation_state.numbers.count() < wanted
         {
             let mut count = wanted;
@@ -140,7 +144,7 @@ impl Ctx<'_> {
             *bytes += all.iter().map(|change| change.bytes() as u64).sum::<u64>();
         }
         let r = self.read();
-        let full = if session.is_of_token() { TOKEN_BYTES_MAX } else { BYTES_MAX };
+        let full = if session.is_of_token() { TOKEN_BATCH_BYTES_MAX } else { BATCH_BYTES_MAX };
         let is_taken =
             delegation_state.recalled_bytes <= Some((RECALLED_BATCHES_MAX * full) as u64);
         let Some(dir) = dir.filter(|dir| is_taken && r.check_job_is_open(dir).is_ok()) else {
@@ -199,7 +203,7 @@ impl Ctx<'_> {
     ) -> FsResult<bool> {
         let (dir, id) = (change.dir, change.inode);
         let lineage = match &change.act {
-            Act::Make { name, at, kind, stat, inline_data } => {
+            ChangeKind::Make { name, at, kind, stat, inline_data } => {
                 pending.names_changed_at = Some(*at);
                 return self.apply_batched_create(
                     pending,
@@ -210,8 +214,8 @@ impl Ctx<'_> {
                     inline_data.as_ref(),
                 );
             }
-            Act::Set { lineage, .. } | Act::Remove { lineage, .. } => *lineage,
-            Act::Return { .. } => return Ok(false),
+            ChangeKind::Set { lineage, .. } | ChangeKind::Remove { lineage, .. } => *lineage,
+            ChangeKind::Return { .. } => return Ok(false),
         };
         let id = pending.late.as_ref().map_or(id, |late| late.inode(id));
         let is_same = |n: &LoadedInode| {
@@ -228,7 +232,7 @@ impl Ctx<'_> {
         let mut inline_data = change.inline_data();
         if let Some(late) = pending.late.as_deref_mut() {
             inline_data = inline_data.filter(|inline_data| !inline_data.0.is_empty());
-            let is_removal = matches!(change.act, Act::Remove { .. });
+            let is_removal = matches!(change.act, ChangeKind::Remove { .. });
             match &found {
                 // Another client has removed the inode since the session ended. That removal wins,
                 // so skip the change.
@@ -254,10 +258,10 @@ impl Ctx<'_> {
         }
         let r = self.read();
         match (&change.act, found) {
-            (Act::Set { stat, .. }, Some(n)) if n.attrs_complete => {
+            (ChangeKind::Set { stat, .. }, Some(n)) if n.attrs_complete => {
                 return self.apply_batched_setattr(n, stat, inline_data);
             }
-            (Act::Remove { name, at, .. }, Some(n))
+            (ChangeKind::Remove { name, at, .. }, Some(n))
                 if n.name == *name
                     && (!n.is_dir() || r.check_empty(&n).is_ok())
                     && r.check_not_on_volume_path(&pending.dir, name).is_ok() =>
@@ -282,7 +286,7 @@ impl Ctx<'_> {
         id: InodeId,
         name: &[u8],
         kind: FileKind,
-        stat: &Stat,
+        stat: &DelegatedAttrs,
         inline_data: Option<&InlineData>,
     ) -> FsResult<bool> {
         let (dir, is_dir) = (pending.dir.id, kind == FileKind::Directory);
@@ -328,7 +332,7 @@ impl Ctx<'_> {
     fn apply_batched_setattr(
         &mut self,
         mut n: LoadedInode,
-        stat: &Stat,
+        stat: &DelegatedAttrs,
         inline_data: Option<&InlineData>,
     ) -> FsResult<bool> {
         if let Some(inline_data) = inline_data {
@@ -340,7 +344,7 @@ impl Ctx<'_> {
             n.etag = Etag::default().next(n.id, stat.ctime);
             n.layout.version = LayoutVersion(n.layout.version.0 + 1);
         }
-        if *stat != Stat::from(&n.attr()) {
+        if *stat != DelegatedAttrs::from(&n.attr()) {
             n.copy_attrs_from(stat);
             n.record_delegated_change(self.plausible_ctime(stat.ctime), self.now);
         }
@@ -351,7 +355,7 @@ impl Ctx<'_> {
     fn reserve_inode_numbers(&mut self, count: u64) -> FsResult<Option<(u64, u64)>> {
         let incarnation = Incarnation(self.read().counter(Counter::Incarnation)? as u16);
         let first = self.read().counter(Counter::NextInode)? + 1;
-        if count == 0 || first + count >= InodeId::counter_end(incarnation) {
+        if count == 0 || first + count >= InodeId::counter_limit(incarnation) {
             return Ok(None);
         }
         self.kv.add(Counter::NextInode, count as i64)?;
@@ -362,7 +366,7 @@ impl Ctx<'_> {
 
 impl Inode {
     /// Sets all attributes of `stat` except the ctime.
-    fn copy_attrs_from(&mut self, stat: &Stat) {
+    fn copy_attrs_from(&mut self, stat: &DelegatedAttrs) {
         self.set_mode(stat.mode);
         (self.uid, self.gid, self.atime, self.mtime) = (stat.uid, stat.gid, stat.atime, stat.mtime);
     }

@@ -15,10 +15,11 @@ use crate::users::quota::{Reservation, Reserved, quota_account};
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::batch::{
-    ALL, LISTED_MAX, Listing, TOKEN_BYTES_MAX, WANTED_MAX, Wanted,
+    ALL_DELEGATIONS, DELEGATED_ENTRIES_MAX, Listing, TOKEN_BATCH_BYTES_MAX, WANTED_DIRS_MAX,
+    WantedDelegations,
 };
 use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
-use ebb_metaplane_protocol::shards::of_inode;
+use ebb_metaplane_protocol::shards::shard_of_inode;
 
 /// Maximum number of volumes that a session's delegation state lists as having its delegated
 /// directories.
@@ -52,7 +53,11 @@ impl Reader<'_> {
 
     /// Returns the directory whose delegation keeps `session` from using an inode: the inode itself
     /// or its parent, if delegated to another session.
-    pub fn covering(&self, inode: InodeId, session: SessionId) -> FsResult<Option<InodeId>> {
+    pub fn covering_delegated_dir(
+        &self,
+        inode: InodeId,
+        session: SessionId,
+    ) -> FsResult<Option<InodeId>> {
         self.find_inode(inode)?.map_or(Ok(None), |n| self.covering_of(&n, session))
     }
 
@@ -93,9 +98,10 @@ impl Reader<'_> {
     }
 
     /// Returns the session's delegation stamp (the version of its set of delegations), if the
-    /// session has the delegation of `dir`. For [`ALL`], any delegation counts.
+    /// session has the delegation of `dir`. For [`ALL_DELEGATIONS`], any delegation counts.
     pub fn stamp_of(&self, session: SessionId, dir: InodeId) -> FsResult<Option<u64>> {
-        let holds = dir == ALL || self.delegated_to_another(dir, SessionId(0))? == Some(session);
+        let holds = dir == ALL_DELEGATIONS
+            || self.delegated_to_another(dir, SessionId(0))? == Some(session);
         let delegation_state = self.session(session)?.map(|s| s.delegation_state);
         Ok(delegation_state.filter(|t| holds && !t.volumes.is_empty()).map(|t| t.stamp))
     }
@@ -130,7 +136,7 @@ impl Reader<'_> {
     /// Returns `Again` if the directory is delegated to another session.
     pub(crate) fn check_names(&self, dir: &Inode, session: SessionId) -> FsResult<()> {
         match self.holder_besides(dir, session)? {
-            Some(_) => Err(crate::again(crate::why::DELEGATED)),
+            Some(_) => Err(crate::again(crate::why::DELEGATED_REASON)),
             None => Ok(()),
         }
     }
@@ -165,7 +171,7 @@ impl Reader<'_> {
             && dir.nlink > 0
             // Inodes from a batch take their metadata shard and pool from the directory's id. So
             // that id must name this shard, and no replication policy may choose another pool.
-            && of_inode(dir.id, shard.count) == shard.own
+            && shard_of_inode(dir.id, shard.count) == shard.own
             && self.replication_policy(dir)?.is_none()
             && dir.attrs_complete
             && dir.dir.as_ref().is_some_and(|d| d.is_complete())
@@ -211,17 +217,22 @@ impl Reader<'_> {
     pub fn choose_delegations(
         &self,
         session: SessionId,
-        wanted: &Wanted,
+        wanted: &WantedDelegations,
         is_free: impl Fn(InodeId) -> bool,
     ) -> FsResult<Vec<InodeId>> {
-        let mut next: Vec<InodeId> = wanted.dirs.iter().take(WANTED_MAX).rev().copied().collect();
-        let (mut chosen, mut names_left) = (Vec::new(), wanted.names_max.min(LISTED_MAX));
-        while let Some(dir) = next.pop().filter(|dir| chosen.len() < WANTED_MAX && is_free(*dir))
+        let mut next: Vec<InodeId> =
+            wanted.dirs.iter().take(WANTED_DIRS_MAX).rev().copied().collect();
+        let (mut chosen, mut names_left) =
+            (Vec::new(), wanted.names_max.min(DELEGATED_ENTRIES_MAX));
+        while let Some(dir) =
+            next.pop().filter(|dir| chosen.len() < WANTED_DIRS_MAX && is_free(*dir))
             && let Some((_, inodes)) = self.delegable(session, dir, names_left)?
         {
             chosen.push(dir);
             names_left -= inodes.len() as u32;
-            next.extend(inodes.iter().rev().filter(|n| wanted.is_deep && n.is_dir()).map(|n| n.id));
+            next.extend(
+                inodes.iter().rev().filter(|n| wanted.includes_subdirs && n.is_dir()).map(|n| n.id),
+            );
         }
         Ok(chosen)
     }
@@ -233,7 +244,7 @@ impl Reader<'_> {
             return Ok(None);
         }
         let mut listing = Listing { attr: self.inode(dir)?.attr(), entries: Vec::new() };
-        while listing.entries.len() <= LISTED_MAX as usize {
+        while listing.entries.len() <= DELEGATED_ENTRIES_MAX as usize {
             let after = listing.entries.last().map_or(&[][..], |entry| &entry.name);
             let page = self.page(dir, after, PAGE_ENTRIES_MAX)?;
             if page.entries.iter().any(|entry| self.is_open_besides(entry.attr.inode, session)) {
@@ -255,10 +266,10 @@ impl Ctx<'_> {
         &mut self,
         session: SessionId,
         delegation_state: &mut DelegationState,
-        wanted: &Wanted,
+        wanted: &WantedDelegations,
     ) -> FsResult<Vec<InodeId>> {
-        let (mut given, mut names_left) = (Vec::new(), wanted.names_max.min(LISTED_MAX));
-        for dir in wanted.dirs.iter().take(WANTED_MAX) {
+        let (mut given, mut names_left) = (Vec::new(), wanted.names_max.min(DELEGATED_ENTRIES_MAX));
+        for dir in wanted.dirs.iter().take(WANTED_DIRS_MAX) {
             let Some((mut n, inodes)) = self.read().delegable(session, *dir, names_left)? else {
                 break;
             };
@@ -328,7 +339,7 @@ impl DelegationState {
     pub(crate) fn reservation(&self, session: SessionId) -> Reservation {
         let volumes = self.volumes.iter().filter(|volume| **volume != VolumeId::NONE);
         let batches = if session.is_of_token() { RECALLED_BATCHES_MAX + 1 } else { 0 };
-        let inline_bytes = (batches * TOKEN_BYTES_MAX) as u64;
+        let inline_bytes = (batches * TOKEN_BATCH_BYTES_MAX) as u64;
         Reservation {
             accounts: volumes.copied().map(quota_account).collect(),
             each: Reserved { names: self.numbers.count(), inline_bytes },

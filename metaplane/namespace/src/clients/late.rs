@@ -15,7 +15,9 @@ use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::inline_data_weight;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InlineData, InodeId, SessionId, UserId, VolumeId, codec};
-use ebb_metaplane_protocol::batch::{Act, Applied, Batch, CHANGES_MAX, Change};
+use ebb_metaplane_protocol::batch::{
+    Batch, BatchOutcome, CHANGES_PER_BATCH_MAX, Change, ChangeKind,
+};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::op::{Publish, Replace, Source};
 use ebb_metaplane_protocol::rights::Holder;
@@ -77,7 +79,7 @@ fn changes_of(batch: &Batch) -> impl Iterator<Item = &[Change]> {
 }
 
 fn count_creates(changes: &[Change]) -> u64 {
-    changes.iter().filter(|c| matches!(c.act, Act::Make { .. })).count() as u64
+    changes.iter().filter(|c| matches!(c.act, ChangeKind::Make { .. })).count() as u64
 }
 
 fn total_inline_weight(changes: &[Change]) -> u64 {
@@ -143,7 +145,7 @@ impl Reader<'_> {
                 Some(holder) => {
                     let volume = self.volume_of(&n)?;
                     let is_same = volume != VolumeId::NONE && volumes.contains(&volume);
-                    is_same && !self.user_table()?.has_lost(&holder)
+                    is_same && !self.user_table()?.has_lost_right_since(&holder)
                 }
                 None => true,
             };
@@ -153,7 +155,11 @@ impl Reader<'_> {
     /// Returns the directories whose delegations must be recalled before a late batch (one from an
     /// ended session) is applied. `None`: the batch would change nothing. Returns `Again` or
     /// `ShuttingDown` if the batch must wait for another reason.
-    pub fn awaited_by(&self, sender: SessionId, batch: &Batch) -> FsResult<Option<Vec<InodeId>>> {
+    pub fn delegations_blocking_late_batch(
+        &self,
+        sender: SessionId,
+        batch: &Batch,
+    ) -> FsResult<Option<Vec<InodeId>>> {
         let is_new = |ended: &EndedSession| batch.number > ended.delegation_state.batch;
         let Some(ended) = self.ended_session_of(sender, batch)?.filter(is_new) else {
             return Ok(None);
@@ -175,15 +181,21 @@ impl Reader<'_> {
     }
 
     /// Returns the inode ids of the regular files that a batch removes.
-    pub fn removed_by(&self, batch: &Batch) -> Vec<InodeId> {
+    pub fn files_removed_by_batch(&self, batch: &Batch) -> Vec<InodeId> {
         // Count a file only if it really is in the named directory: the leader has checked the
         // token's rights for the directory, not for the inode.
         let is_there = |change: &&Change| {
-            matches!(change.act, Act::Remove { .. })
+            matches!(change.act, ChangeKind::Remove { .. })
                 && change.dir != InodeId::ROOT
                 && self.file_inode(change.inode).is_ok_and(|n| n.parent == change.dir)
         };
-        batch.changes.iter().take(CHANGES_MAX).filter(is_there).map(|change| change.inode).collect()
+        batch
+            .changes
+            .iter()
+            .take(CHANGES_PER_BATCH_MAX)
+            .filter(is_there)
+            .map(|change| change.inode)
+            .collect()
     }
 }
 
@@ -217,21 +229,27 @@ impl Ctx<'_> {
         Ok(())
     }
 
-    pub(crate) fn late_batch(&mut self, sender: SessionId, batch: &Batch) -> FsResult<Applied> {
-        let (of, mut applied) = (batch.session, Applied::default());
+    pub(crate) fn late_batch(
+        &mut self,
+        sender: SessionId,
+        batch: &Batch,
+    ) -> FsResult<BatchOutcome> {
+        let (of, mut applied) = (batch.session, BatchOutcome::default());
         let Some(mut ended) = self.read().ended_session_of(sender, batch)? else {
-            applied.dropped_in.extend(changes_of(batch).map(|changes| changes[0].dir));
-            return Ok(Applied { is_lost: true, ..applied });
+            applied
+                .dirs_with_dropped_changes
+                .extend(changes_of(batch).map(|changes| changes[0].dir));
+            return Ok(BatchOutcome { has_lost_changes: true, ..applied });
         };
-        match self.read().awaited_by(sender, batch)? {
+        match self.read().delegations_blocking_late_batch(sender, batch)? {
             None => {
-                return Ok(Applied {
-                    dropped_in: Vec::from_iter(ended.late.dropped_in),
+                return Ok(BatchOutcome {
+                    dirs_with_dropped_changes: Vec::from_iter(ended.late.dropped_in),
                     ..applied
                 });
             }
             Some(dirs) if dirs.is_empty() => ended.delegation_state.batch = batch.number,
-            Some(_) => return Err(crate::again(crate::why::DELEGATED)),
+            Some(_) => return Err(crate::again(crate::why::DELEGATED_REASON)),
         }
         self.made_at = ended.late.ended;
         for changes in changes_of(batch) {
@@ -246,7 +264,7 @@ impl Ctx<'_> {
                 dir,
                 changes,
             )? {
-                applied.dropped_in.push(changes[0].dir);
+                applied.dirs_with_dropped_changes.push(changes[0].dir);
                 // Dropping a change normally drops all later ones. The exception is a directory
                 // that was removed, or whose job has ended: its changes would be gone anyway.
                 ended.late.is_aborted |= match self.read().dir_inode(changes[0].dir) {
@@ -255,8 +273,8 @@ impl Ctx<'_> {
                 };
             }
         }
-        (ended.late.dropped_in, applied.is_lost) =
-            (applied.dropped_in.first().copied(), ended.late.is_aborted);
+        (ended.late.dropped_in, applied.has_lost_changes) =
+            (applied.dirs_with_dropped_changes.first().copied(), ended.late.is_aborted);
         self.kv.put(&key(ENDED_SESSION_TABLE, &[&be(of.0)]), &codec::encode(&ended));
         Ok(applied)
     }

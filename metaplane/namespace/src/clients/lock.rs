@@ -15,7 +15,9 @@ use crate::limits::LOCKS_PER_INODE_MAX;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, codec};
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::lock::{END_OWNER, Lock, LockMode, Locked, NO_FILE, end};
+use ebb_metaplane_protocol::lock::{
+    APPEND_LOCK_FILE, APPEND_LOCK_OWNER, Lock, LockMode, Locked, end,
+};
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -51,7 +53,7 @@ fn all_conflicts(
     held.iter().filter(move |h| {
         lock.mode != LockMode::Unlock
             && !h.is_of(session, lock.owner)
-            && (h.owner == END_OWNER) == (lock.owner == END_OWNER)
+            && (h.owner == APPEND_LOCK_OWNER) == (lock.owner == APPEND_LOCK_OWNER)
             && h.start <= lock.end
             && lock.start <= h.end
             && (h.exclusive || exclusive)
@@ -142,13 +144,13 @@ impl Reader<'_> {
     /// change the file's end (R71).
     pub(crate) fn check_append_lock(&self, session: SessionId, inode: InodeId) -> FsResult<()> {
         match first_conflict(&self.locks(inode)?, session, &end(LockMode::Exclusive)) {
-            Some(_) => Err(crate::again(crate::why::LOCKED)),
+            Some(_) => Err(crate::again(crate::why::LOCKED_REASON)),
             None => Ok(()),
         }
     }
 
     /// The sessions and owners whose locks conflict with `lock`.
-    pub fn lockers(
+    pub fn conflicting_lock_owners(
         &self,
         session: SessionId,
         inode: InodeId,
@@ -159,7 +161,7 @@ impl Reader<'_> {
     }
 
     /// The first lock that conflicts with `lock`.
-    pub fn locked(
+    pub fn conflicting_lock(
         &self,
         session: SessionId,
         inode: InodeId,
@@ -198,7 +200,7 @@ impl Ctx<'_> {
         let mut held = self.read().locks(inode)?;
         if first_conflict(&held, session, lock).is_some() {
             return Err(match wait {
-                true => crate::again(crate::why::LOCKED),
+                true => crate::again(crate::why::LOCKED_REASON),
                 false => FsError::Locked,
             });
         }
@@ -207,11 +209,11 @@ impl Ctx<'_> {
         // The limit also applies to an unlock in the middle of a range, because that splits the
         // range in two.
         let adds = lock.mode != LockMode::Unlock || held.len() > before;
-        let is_bounded = adds && lock.owner != END_OWNER;
+        let is_bounded = adds && lock.owner != APPEND_LOCK_OWNER;
         if held.len() > LOCKS_PER_INODE_MAX && is_bounded {
             return Err(FsError::NoLocks);
         }
-        if lock.mode != LockMode::Unlock && lock.owner != END_OWNER {
+        if lock.mode != LockMode::Unlock && lock.owner != APPEND_LOCK_OWNER {
             let made_at = self.made_at;
             self.update(inode, |n| n.last.note_use(made_at))?;
         }
@@ -266,7 +268,7 @@ impl Ctx<'_> {
             None => self.open(session, inode, OpenMode { write: true, truncate: false })?,
             Some(handle) => self.regrant(session, handle, true, 0)?,
         };
-        self.lock(session, inode, NO_FILE, &end(LockMode::Exclusive), false)?;
+        self.lock(session, inode, APPEND_LOCK_FILE, &end(LockMode::Exclusive), false)?;
         Ok(opened)
     }
 

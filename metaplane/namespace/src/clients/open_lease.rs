@@ -38,7 +38,11 @@ impl Reader<'_> {
 
     /// Returns up to `limit` unlinked files, with ids above `after`, that are kept because a client
     /// may have them open under a lease.
-    pub fn lingering(&self, after: Option<InodeId>, limit: usize) -> FsResult<Vec<InodeId>> {
+    pub fn unlinked_leased_files(
+        &self,
+        after: Option<InodeId>,
+        limit: usize,
+    ) -> FsResult<Vec<InodeId>> {
         let from = after.map(|last| key(UNLINKED_LEASED_TABLE, &[&be(last.0), &[0]]));
         let some = self.scan_prefix(&[UNLINKED_LEASED_TABLE], from.as_deref(), limit);
         some.into_iter().map(|(k, _)| Ok(InodeId(u64_at(&k, 1)?))).collect()
@@ -50,7 +54,7 @@ impl Reader<'_> {
 
     /// Returns the sessions with an open handle on an unlinked file that still has an object in the
     /// bucket.
-    pub fn holders_of_unlinked(&self) -> FsResult<Vec<SessionId>> {
+    pub fn sessions_with_unlinked_files(&self) -> FsResult<Vec<SessionId>> {
         let mut holders = BTreeSet::new();
         self.for_each_unlinked_file(INODE_HANDLE_TABLE, |n, holder| {
             if n.layout.backing.is_some() {

@@ -10,7 +10,7 @@ use crate::state::tables::*;
 use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Sequence, SessionId, codec};
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::flush::{Notice, SealedInode};
+use ebb_metaplane_protocol::flush::{PrimaryNotice, SealedInode};
 use ebb_metaplane_protocol::rights::Holder;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::BTreeSet;
@@ -93,7 +93,7 @@ impl Reader<'_> {
 
     /// Returns the session labels that begin with `start`. Only sessions that authenticated with
     /// the cluster key count.
-    pub fn labels_with_key(&self, start: &str) -> FsResult<Vec<String>> {
+    pub fn labels_of_cluster_key_sessions(&self, start: &str) -> FsResult<Vec<String>> {
         let all = self.all_sessions()?.into_iter().map(|(_, session)| session);
         let wanted = all.filter(|s| s.holder.is_none() && s.label.starts_with(start));
         Ok(wanted.map(|session| session.label).collect())
@@ -111,7 +111,7 @@ impl Reader<'_> {
 
     /// Returns all sessions that authenticated with a token, in id order, each with its token
     /// holder and its counts of records.
-    pub fn holders(&self) -> FsResult<Vec<(SessionId, Holder, SessionRecords)>> {
+    pub fn token_sessions(&self) -> FsResult<Vec<(SessionId, Holder, SessionRecords)>> {
         let all = self.all_sessions()?.into_iter();
         Ok(all.filter_map(|(id, s)| Some((id, s.holder?, s.records()))).collect())
     }
@@ -125,11 +125,14 @@ impl Reader<'_> {
         if have == Some(version) {
             return Ok(None);
         }
-        let (user_table, newest) = (self.user_table()?, self.counter(Counter::NextSession)?);
-        let all = self.holders()?.into_iter();
-        let live =
-            all.filter(|(_, holder, _)| !user_table.has_lost(holder)).map(|(id, ..)| id).collect();
-        Ok(Some(LiveSessions { version, newest, live }))
+        let (user_table, newest_session_number) =
+            (self.user_table()?, self.counter(Counter::NextSession)?);
+        let all = self.token_sessions()?.into_iter();
+        let live = all
+            .filter(|(_, holder, _)| !user_table.has_lost_right_since(holder))
+            .map(|(id, ..)| id)
+            .collect();
+        Ok(Some(LiveSessions { version, newest_session_number, live }))
     }
 
     /// Whether a session has a file open that is moving to another metadata shard. `handles` is the
@@ -145,7 +148,7 @@ impl Reader<'_> {
 
     /// Returns the reply that was remembered for a session's request, for a retry. A reply that
     /// redirects the client to another metadata shard is remembered, too (PROTOCOL R70).
-    pub fn remembered(
+    pub fn remembered_reply(
         &self,
         session: SessionId,
         sequence: Sequence,
@@ -252,7 +255,7 @@ impl Ctx<'_> {
         let known = if sequence < s.answered_below {
             Some(Err(FsError::TooOld))
         } else if s.replies > 0
-            && let Some(reply) = self.read().remembered(session, sequence)?
+            && let Some(reply) = self.read().remembered_reply(session, sequence)?
         {
             Some(reply)
         } else if s.replies >= s.replies_max() + u64::from(sequence == s.answered_below) {
@@ -391,7 +394,7 @@ impl Ctx<'_> {
         n.generation = generation.next();
         let alloc_limit = n.alloc_limit;
         self.save(n)?;
-        self.queue_primary_notice(Notice::Fence { inode, generation, alloc_limit })
+        self.queue_primary_notice(PrimaryNotice::Fence { inode, generation, alloc_limit })
     }
 
     /// Applies the seal reports of fenced files: grows each file to the end offset that its fenced
@@ -412,7 +415,7 @@ impl Ctx<'_> {
             let alloc_limit = n.alloc_limit;
             self.save(n)?;
             if pins_go && s.generation > Generation(0) {
-                self.queue_primary_notice(Notice::FlushAborted {
+                self.queue_primary_notice(PrimaryNotice::FlushAborted {
                     inode: s.inode,
                     generation: s.generation,
                     alloc_limit,

@@ -6,9 +6,9 @@ use crate::bucket::key_state::{ExpectedObject, KeyState};
 use crate::state::dirtiness::{Flush, Phase};
 use crate::state::inode::LoadedInode;
 use crate::state::tables::Ctx;
-use ebb_dataplane_protocol::{Backing, InodeId, LayoutVersion};
+use ebb_dataplane_protocol::{BackingObject, InodeId, LayoutVersion};
 use ebb_metaplane_protocol::FsResult;
-use ebb_metaplane_protocol::flush::{Adopt, AttemptResult, FlushOutcome, Notice};
+use ebb_metaplane_protocol::flush::{AttemptResult, FlushOutcome, OutsideChange, PrimaryNotice};
 
 impl Ctx<'_> {
     pub(crate) fn flush_commit(&mut self, outcomes: &[FlushOutcome]) -> FsResult<()> {
@@ -72,7 +72,7 @@ impl Ctx<'_> {
                 // content, without a conflict name.
                 let outside = flush.as_ref().and_then(|(f, n)| {
                     let base = n.layout.backing.as_ref().filter(|b| b.key == s3_key)?;
-                    (f.copies_base && n.generation == f.generation).then(|| Adopt {
+                    (f.copies_base && n.generation == f.generation).then(|| OutsideChange {
                         inode,
                         lineage: n.layout.lineage,
                         old_etag: Some(base.etag.clone()),
@@ -97,7 +97,7 @@ impl Ctx<'_> {
                     self.import_foreign_object(s3_key, object)
                 }
             }
-            AttemptResult::LeftOver(found) => {
+            AttemptResult::LateObject(found) => {
                 self.put_key(s3_key, &state)?;
                 self.requeue_flush(flush)?;
                 self.record_late_object(s3_key, found)
@@ -128,7 +128,7 @@ impl Ctx<'_> {
     fn adopt_foreign_dir_marker(&mut self, dir: InodeId, s3_key: &str, etag: &str) -> FsResult<()> {
         let mut n = self.read().inode(dir)?;
         let (etag, key) = (etag.to_owned(), s3_key.to_owned());
-        let old = n.layout.backing.replace(Backing { key, etag, length: 0, limit: 0 });
+        let old = n.layout.backing.replace(BackingObject { key, etag, length: 0, limit: 0 });
         n.set_foreign(true);
         // The other program's marker lacks the directory's attributes, so they must be uploaded
         // again.
@@ -152,7 +152,7 @@ impl Ctx<'_> {
         n.layout.clean_generation = n.layout.clean_generation.max(f.generation);
         let limit = length.min(f.limit);
         n.layout.backing =
-            Some(Backing { key: f.key.clone(), etag: etag.to_owned(), length, limit });
+            Some(BackingObject { key: f.key.clone(), etag: etag.to_owned(), length, limit });
         n.base_lost = false;
         n.set_base_replaced(false);
         let links_since = n.has_links().then_some(n.dirty_since);
@@ -163,7 +163,7 @@ impl Ctx<'_> {
         n.phase = if settled { Phase::Clean } else { Phase::Dirty };
         n.dirty_since = self.now;
         let (id, file) = (n.id, n.is_file());
-        let notice = Notice::FlushDone {
+        let notice = PrimaryNotice::FlushDone {
             inode: id,
             generation: f.generation,
             content: n.layout.content,

@@ -214,8 +214,8 @@ impl Ctx<'_> {
                 target: None,
                 xattrs: self.read().xattrs(&n)?,
                 link: None,
-                foreign: false,
-                in_parts: false,
+                has_foreign_metadata: false,
+                forces_multipart: false,
                 expires_s: None,
             };
             n.phase = Phase::Sealing(f);
@@ -289,8 +289,8 @@ impl Ctx<'_> {
             target: content.target,
             xattrs: content.xattrs,
             link: content.link,
-            foreign: content.foreign,
-            in_parts: form == UploadForm::Parts,
+            has_foreign_metadata: content.foreign,
+            forces_multipart: form == UploadForm::Parts,
             expires_s: None,
         };
         // Give a single PUT a short expiry: if its reply is lost, deletes and some uploads of the
@@ -343,7 +343,7 @@ impl Ctx<'_> {
         if f.needs_seal {
             n.generation = n.generation.max(f.generation.next());
             if f.fence {
-                let notice = Notice::Fence {
+                let notice = PrimaryNotice::Fence {
                     inode: n.id,
                     generation: f.generation,
                     alloc_limit: n.alloc_limit,
@@ -360,7 +360,7 @@ impl Ctx<'_> {
         if !f.needs_seal {
             return Ok(());
         }
-        self.queue_primary_notice(Notice::FlushAborted {
+        self.queue_primary_notice(PrimaryNotice::FlushAborted {
             inode: n.id,
             generation: f.generation,
             alloc_limit: n.alloc_limit,

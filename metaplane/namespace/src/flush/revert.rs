@@ -8,7 +8,7 @@ use crate::state::dirtiness::Phase;
 use crate::state::inode::Inode;
 use crate::state::tables::Ctx;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::flush::Adopt;
+use ebb_metaplane_protocol::flush::OutsideChange;
 use ebb_metaplane_protocol::{FsResult, Time};
 
 /// Describes the unflushed change of a dirty inode, for reporting or reverting a flush that keeps
@@ -70,7 +70,7 @@ impl Ctx<'_> {
             // Handle the file as if another program had deleted its object: the name is removed,
             // and no delete is sent to S3.
             let old_etag = old.as_ref().map(|b| b.etag.clone());
-            self.apply_outside_change(&Adopt {
+            self.apply_outside_change(&OutsideChange {
                 inode,
                 lineage: n.layout.lineage,
                 old_etag,

@@ -7,7 +7,7 @@ use crate::state::counters::Counter;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, codec};
 use ebb_metaplane_protocol::FsResult;
-use ebb_metaplane_protocol::job::RESERVED;
+use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The position of a resumable depth-first traversal of a subtree: the directories from the
@@ -46,13 +46,13 @@ impl Reader<'_> {
         let mut seen = Vec::new();
         while seen.len() < limit {
             let Some((dir, last)) = walk.0.last_mut() else { break };
-            let page = self.entries_held(*dir, last, limit - seen.len())?;
+            let page = self.entries_with_owners(*dir, last, limit - seen.len())?;
             if page.is_empty() {
                 walk.0.pop();
                 continue;
             }
             for (name, id) in page {
-                let is_hidden = *dir == InodeId::ROOT && name == RESERVED;
+                let is_hidden = *dir == InodeId::ROOT && name == RESERVED_DIR_NAME;
                 *last = name;
                 if is_hidden {
                     continue;
@@ -68,13 +68,13 @@ impl Reader<'_> {
     }
 
     /// Returns the serial number of the most recent directory rename.
-    pub fn last_move(&self) -> FsResult<u64> {
+    pub fn last_dir_rename_number(&self) -> FsResult<u64> {
         self.counter(Counter::NextMove)
     }
 
     /// Whether all directory renames up to the serial number `last` have had their subtrees
     /// traversed, so that each affected inode is marked as dirty.
-    pub fn is_moved(&self, last: u64) -> FsResult<bool> {
+    pub fn are_dir_renames_done(&self, last: u64) -> FsResult<bool> {
         match self.scan_prefix(&[DIR_RENAME_TABLE], None, 1).pop() {
             Some((oldest, _)) => Ok(u64_at(&oldest, 1)? > last),
             None => Ok(true),
@@ -82,7 +82,7 @@ impl Reader<'_> {
     }
 
     /// Returns the number of directory renames whose subtrees are not completely traversed yet.
-    pub fn pending_moves(&self) -> FsResult<u64> {
+    pub fn pending_dir_renames(&self) -> FsResult<u64> {
         self.counter(Counter::Moves)
     }
 }

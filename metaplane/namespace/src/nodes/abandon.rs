@@ -18,13 +18,13 @@ use ebb_dataplane_protocol::{
     HandleId, InodeId, Lineage, MapVersion, NodeId, PgEpoch, PgId, SessionId,
 };
 use ebb_metaplane_protocol::attr::Permissions;
-use ebb_metaplane_protocol::flush::{IngestAttrs, IngestObject, More, Notice};
+use ebb_metaplane_protocol::flush::{IngestAttrs, IngestObject, PrimaryNotice, RareAttrs};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
 
 /// Describes a file that `ebb node abandon` would give up, because the lost node may have the only
 /// copy of some of its bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct GivenUp {
+pub struct AbandonedFile {
     /// The file's inode id.
     pub inode: InodeId,
     /// Whether the file has a name; false if it is unlinked or a tmpfile.
@@ -43,7 +43,7 @@ pub(crate) fn lost() -> FsError {
 
 /// Returns the S3 object that a file reverts to if its dirty data is lost. `None` for a job's file,
 /// which never reverts to an older version (R91).
-fn base_of(n: &Inode) -> Option<&ebb_dataplane_protocol::Backing> {
+fn base_of(n: &Inode) -> Option<&ebb_dataplane_protocol::BackingObject> {
     n.layout.backing.as_ref().filter(|_| !n.base_lost && !n.is_in_job())
 }
 
@@ -54,8 +54,8 @@ fn reverts_to_inline_data(n: &Inode) -> bool {
 impl Reader<'_> {
     /// Describes what a file would lose if its dirty data were abandoned. `None`: the inode doesn't
     /// exist.
-    pub fn given_up(&self, inode: InodeId) -> FsResult<Option<GivenUp>> {
-        Ok(self.find_inode(inode)?.map(|n| GivenUp {
+    pub fn preview_abandon(&self, inode: InodeId) -> FsResult<Option<AbandonedFile>> {
+        Ok(self.find_inode(inode)?.map(|n| AbandonedFile {
             inode,
             named: n.nlink > 0,
             size: n.size,
@@ -75,7 +75,7 @@ impl Reader<'_> {
 
     /// Returns the placement groups whose only in-sync member is on this data node.
     fn groups_only_on_node(&self, node: NodeId) -> FsResult<Vec<PgId>> {
-        Ok(self.map()?.only_on(node).map(|(pg, _)| pg).collect())
+        Ok(self.map()?.groups_only_on(node).map(|(pg, _)| pg).collect())
     }
 }
 
@@ -136,7 +136,7 @@ impl Ctx<'_> {
             None => {}
         }
         self.delete_inode_records(n)?;
-        self.queue_primary_notice(Notice::Drop { inode: id, alloc_limit })?;
+        self.queue_primary_notice(PrimaryNotice::Drop { inode: id, alloc_limit })?;
         let new = match base {
             Some(b) => {
                 let attrs = IngestAttrs {
@@ -145,11 +145,11 @@ impl Ctx<'_> {
                     uid: owner.uid,
                     gid: owner.gid,
                     mtime,
-                    more: More::None,
+                    more: RareAttrs::None,
                     // A later HEAD request restores the attributes that were uploaded with the
                     // object.
-                    complete: false,
-                    foreign: false,
+                    is_from_head: false,
+                    has_foreign_metadata: false,
                 };
                 let object = IngestObject { key: b.key.clone(), etag: b.etag, size: b.length };
                 let new = self.create_inode_from_s3(parent, &name, Some(&object), &attrs)?;

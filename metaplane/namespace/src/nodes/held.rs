@@ -35,7 +35,7 @@ fn pg_inode_key(pg: PgId, inode: InodeId) -> Vec<u8> {
 /// Returns the placement groups of a file's stripes below the offset `limit`. The loop is bounded
 /// by the number of stripes of the largest possible file.
 fn groups_of_stripes(inode: InodeId, limit: Option<u64>, count: PgCount) -> BTreeSet<PgId> {
-    let stripes = limit.map_or(0, StripeIndex::count_for);
+    let stripes = limit.map_or(0, StripeIndex::count_for_bytes);
     let mut found = BTreeSet::new();
     for stripe in 0..stripes {
         found.insert(PgId::of(inode, StripeIndex(stripe), count));
@@ -57,7 +57,7 @@ impl Reader<'_> {
     /// Returns up to `limit` inodes after `after_inode` whose dirty data may exist only on the lost
     /// member of a placement group. `cut_off` is the number of commands that were applied when that
     /// member's lease ended.
-    pub fn held_in(
+    pub fn dirty_inodes_at_risk(
         &self,
         pg: PgId,
         cut_off: u64,
@@ -113,7 +113,7 @@ impl Reader<'_> {
     /// byte that the member acknowledged. `cut_off` is the number of commands that were applied
     /// when its lease ended.
     pub fn may_replace_member(&self, pg: PgId, cut_off: u64) -> FsResult<bool> {
-        Ok(self.held_in(pg, cut_off, None, 1)?.is_empty())
+        Ok(self.dirty_inodes_at_risk(pg, cut_off, None, 1)?.is_empty())
     }
 }
 

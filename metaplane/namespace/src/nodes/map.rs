@@ -85,7 +85,7 @@ pub(crate) fn refused<T>(why: impl Into<String>) -> FsResult<T> {
 /// node may only hold the groups of the memory pool (R92).
 pub(crate) fn may_hold(map: &ClusterMap, core: CoreRef, pg: PgId) -> FsResult<()> {
     match map.address(core) {
-        Some(_) if map.is_in_memory(core.node) && !map.is_for_memory(pg) => {
+        Some(_) if map.is_memory_node(core.node) && !map.is_memory_group(pg) => {
             refused(format!("node {} is a memory node: it can't hold group {pg}", core.node))
         }
         Some(_) => Ok(()),
@@ -100,7 +100,8 @@ impl MapEditor<'_> {
     }
 
     pub(crate) fn register_node(&mut self, call: &NodeCall) -> FsResult<NodeId> {
-        let NodeCall::Register { store, known_as, name, host, ports, capacity_bytes, boot } = call
+        let NodeCall::Register { store, stored_node_id, name, host, ports, capacity_bytes, boot } =
+            call
         else {
             return refused("not a registration");
         };
@@ -116,7 +117,7 @@ impl MapEditor<'_> {
         }
         let mut map = self.read().map()?;
         let found = map.nodes.iter().find(|n| n.store == *store).map(|n| n.id);
-        if let Some(former) = known_as.filter(|id| Some(*id) != found) {
+        if let Some(former) = stored_node_id.filter(|id| Some(*id) != found) {
             // The node's store carries an id that the cluster map doesn't have for it. The node
             // can't use a new id with the old store, so refuse it (R100).
             return Err(FsError::NotPermitted(format!(

@@ -6,13 +6,17 @@ use crate::state::counters::Counter;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::codec;
 use ebb_metaplane_protocol::FsResult;
-use ebb_metaplane_protocol::flush::Notice;
+use ebb_metaplane_protocol::flush::PrimaryNotice;
 
 impl Reader<'_> {
     /// Returns up to `limit` queued messages for primaries, with ids above `after_id`, oldest
     /// first. Skips the fence of an inode with pending truncates, because its seal would report
     /// bytes that were truncated.
-    pub fn notices(&self, after_id: u64, limit: usize) -> FsResult<Vec<(u64, Notice)>> {
+    pub fn queued_primary_notices(
+        &self,
+        after_id: u64,
+        limit: usize,
+    ) -> FsResult<Vec<(u64, PrimaryNotice)>> {
         let mut from = after(&key(NOTICE_TABLE, &[&be(after_id)]));
         let mut found = Vec::new();
         while found.len() < limit {
@@ -20,8 +24,8 @@ impl Reader<'_> {
             let Some((last, _)) = page.last() else { break };
             from = after(last);
             for (k, v) in page {
-                let notice: Notice = codec::decode(&v).map_err(|_| corrupt("notice"))?;
-                if let Notice::Fence { inode, .. } = &notice
+                let notice: PrimaryNotice = codec::decode(&v).map_err(|_| corrupt("notice"))?;
+                if let PrimaryNotice::Fence { inode, .. } = &notice
                     && self.find_inode(*inode)?.is_some_and(|n| !n.layout.truncates.is_empty())
                 {
                     continue;
@@ -38,13 +42,13 @@ impl Reader<'_> {
 impl Ctx<'_> {
     /// Queues a message for the primaries of a file's stripes. Does nothing if the message's
     /// `alloc_limit` is 0, because then no data node has data of the file.
-    pub(crate) fn queue_primary_notice(&mut self, notice: Notice) -> FsResult<()> {
+    pub(crate) fn queue_primary_notice(&mut self, notice: PrimaryNotice) -> FsResult<()> {
         let reach = match &notice {
-            Notice::FlushDone { alloc_limit, .. }
-            | Notice::FlushAborted { alloc_limit, .. }
-            | Notice::ApplyLayout { alloc_limit, .. }
-            | Notice::Drop { alloc_limit, .. }
-            | Notice::Fence { alloc_limit, .. } => *alloc_limit,
+            PrimaryNotice::FlushDone { alloc_limit, .. }
+            | PrimaryNotice::FlushAborted { alloc_limit, .. }
+            | PrimaryNotice::ApplyLayout { alloc_limit, .. }
+            | PrimaryNotice::Drop { alloc_limit, .. }
+            | PrimaryNotice::Fence { alloc_limit, .. } => *alloc_limit,
         };
         if reach == 0 {
             return Ok(());
@@ -63,8 +67,8 @@ impl Ctx<'_> {
             let Some(v) = self.kv.get(&k) else { continue };
             self.kv.delete(&k);
             self.kv.add(Counter::Notices, -1)?;
-            let notice: Notice = codec::decode(&v).map_err(|_| corrupt("notice"))?;
-            if let Notice::ApplyLayout { inode, generation, .. } = notice
+            let notice: PrimaryNotice = codec::decode(&v).map_err(|_| corrupt("notice"))?;
+            if let PrimaryNotice::ApplyLayout { inode, generation, .. } = notice
                 && let Some(mut n) = self.read().find_inode(inode)?
             {
                 n.layout.truncates.retain(|c| c.generation > generation);

@@ -15,7 +15,7 @@ use crate::state::counters::Counter;
 use crate::state::inode::Inode;
 use crate::state::tables::{Ctx, MapEditor};
 use ebb_dataplane_protocol::{Copies, InodeId, MapVersion, PgCount, PgEntry, PgEpoch};
-use ebb_metaplane_protocol::xattr::{REPLICAS, Xattrs, copies_of, copies_text};
+use ebb_metaplane_protocol::xattr::{REPLICAS_XATTR, Xattrs, copies_of, copies_text};
 use ebb_metaplane_protocol::{FileKind, FsResult};
 
 impl Reader<'_> {
@@ -36,7 +36,10 @@ impl Reader<'_> {
             Some(parent) => self.replication_policy(&parent)?,
             None => None,
         };
-        Ok(policy.into_iter().map(|c| (REPLICAS.to_vec(), copies_text(c).into_bytes())).collect())
+        Ok(policy
+            .into_iter()
+            .map(|c| (REPLICAS_XATTR.to_vec(), copies_text(c).into_bytes()))
+            .collect())
     }
 
     /// Checks whether an inode's replication policy may be set to `copies`, or removed (`None`).

@@ -3,9 +3,9 @@
 //! The leader passes the windows to the next member, before it proposes `SetPg`.
 
 use crate::Reader;
-use crate::limits::SAVED_WINDOWS_MAX;
+use crate::limits::SAVED_DEDUP_ENTRIES_MAX;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::control::WindowEntry;
+use ebb_dataplane_protocol::control::DedupEntry;
 use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgEpoch, PgId, Sequence, SessionId};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::BTreeMap;
@@ -17,12 +17,12 @@ fn dedup_entry_key(pg: PgId, session: SessionId, sequence: Sequence) -> Vec<u8> 
 impl Reader<'_> {
     /// Returns up to `limit` saved records of writes that a placement group's last member had
     /// applied, starting after `after_entry`.
-    pub fn saved_windows(
+    pub fn saved_dedup_entries(
         &self,
         pg: PgId,
         after_entry: Option<(SessionId, Sequence)>,
         limit: usize,
-    ) -> FsResult<Vec<WindowEntry>> {
+    ) -> FsResult<Vec<DedupEntry>> {
         let prefix = key(DEDUP_WINDOW_TABLE, &[&pg.0.to_be_bytes()]);
         let from =
             after_entry.map(|(session, sequence)| after(&dedup_entry_key(pg, session, sequence)));
@@ -30,10 +30,10 @@ impl Reader<'_> {
         found
             .iter()
             .map(|(k, v)| {
-                Ok(WindowEntry {
+                Ok(DedupEntry {
                     session: SessionId(u64_at(k, 3)?),
                     sequence: Sequence(u64_at(k, 11)?),
-                    below: Sequence(u64_at(v, 0)?),
+                    answered_below_sequence: Sequence(u64_at(v, 0)?),
                     generation: Generation(u64_at(v, 8)?),
                     inode: InodeId(u64_at(v, 16)?),
                     chunk: ChunkIndex(u64_at(v, 24)? as u32),
@@ -48,14 +48,14 @@ impl MapEditor<'_> {
         &mut self,
         pg: PgId,
         from: PgEpoch,
-        entries: &[WindowEntry],
+        entries: &[DedupEntry],
     ) -> FsResult<()> {
         let map = self.read().map()?;
         if map.pgs.get(usize::from(pg.0)).is_none_or(|entry| entry.epoch != from) {
             return Err(FsError::Invalid(format!("group {pg} is not at epoch {from}")));
         }
-        let known = self.read().saved_windows(pg, None, SAVED_WINDOWS_MAX)?.len();
-        if known + entries.len() > SAVED_WINDOWS_MAX {
+        let known = self.read().saved_dedup_entries(pg, None, SAVED_DEDUP_ENTRIES_MAX)?.len();
+        if known + entries.len() > SAVED_DEDUP_ENTRIES_MAX {
             return Err(FsError::Invalid(format!("group {pg} has too many unanswered writes")));
         }
         let mut live = BTreeMap::new();
@@ -71,7 +71,9 @@ impl MapEditor<'_> {
             // anyway, because its generations are fenced (R20).
             if live {
                 let chunk = be(u64::from(e.chunk.0));
-                let value = [be(e.below.0), be(e.generation.0), be(e.inode.0), chunk].concat();
+                let value =
+                    [be(e.answered_below_sequence.0), be(e.generation.0), be(e.inode.0), chunk]
+                        .concat();
                 self.kv.put(&dedup_entry_key(pg, e.session, e.sequence), &value);
             }
         }

@@ -16,8 +16,10 @@ use ebb_dataplane_protocol::{ClusterMap, InodeId, SessionId};
 use ebb_metaplane_protocol::command::{CommandReply, ShardCommand};
 use ebb_metaplane_protocol::op::Op;
 use ebb_metaplane_protocol::rights::Holder;
-use ebb_metaplane_protocol::shards::{HANDLE_SHARD_SHIFT, SHARDS_MAX, Shard, of_inode, of_name};
-use ebb_metaplane_protocol::touches::Place;
+use ebb_metaplane_protocol::shards::{
+    HANDLE_SHARD_SHIFT, SHARDS_MAX, Shard, shard_of_inode, shard_of_root_name,
+};
+use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
 
 impl Reader<'_> {
@@ -51,7 +53,7 @@ impl Reader<'_> {
             return Ok(None);
         }
         let shard = self.shard()?;
-        Ok(Some(of_name(name, shard.count)).filter(|has| *has != shard.own))
+        Ok(Some(shard_of_root_name(name, shard.count)).filter(|has| *has != shard.own))
     }
 
     /// Fails with `Elsewhere`, which redirects the client, if another metadata shard is responsible
@@ -71,8 +73,8 @@ impl Reader<'_> {
             Ok(shard) if self.shard_inode_moved_to(inode).is_some() => {
                 shard.elsewhere(self.shard_inode_moved_to(inode).unwrap_or_default())
             }
-            Ok(shard) if of_inode(inode, shard.count) != shard.own => {
-                shard.elsewhere(of_inode(inode, shard.count))
+            Ok(shard) if shard_of_inode(inode, shard.count) != shard.own => {
+                shard.elsewhere(shard_of_inode(inode, shard.count))
             }
             Ok(_) => FsError::Stale,
             Err(e) => e,
@@ -83,7 +85,7 @@ impl Reader<'_> {
     /// `Again` while the name's inode is moving to another shard.
     pub(crate) fn check_name_usable_here(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
         self.check_name_in_this_shard(dir, name)?;
-        self.holder(dir, name)?.map_or(Ok(()), |inode| self.check_not_moving(inode))
+        self.name_owner(dir, name)?.map_or(Ok(()), |inode| self.check_not_moving(inode))
     }
 
     /// Checks that all names and inodes of an operation belong to this metadata shard. Otherwise
@@ -97,13 +99,13 @@ impl Reader<'_> {
             // redirected if the file has moved to another shard.
             self.inode(*inode)?;
         }
-        if let Op::Reserve { dir, .. } = op
+        if let Op::CreateTmpfile { dir, .. } = op
             && let Err(e @ (FsError::Elsewhere { .. } | FsError::Again { .. })) = self.inode(*dir)
         {
             return Err(e);
         }
         let touches = op.touches();
-        match (touches.removes, touches.adds, touches.inode) {
+        match (touches.removed_name, touches.added_name, touches.inode) {
             (None, None, _) => Ok(()),
             (Some(place), None, _) | (None, Some(place), None) => {
                 self.check_name_usable_here(place.dir, place.name)
@@ -121,7 +123,7 @@ impl Reader<'_> {
                 match beside {
                     // The source has just moved to another shard. The retry is handled as a rename
                     // between shards.
-                    Err(FsError::CrossDevice) if !touches.exchanges => {
+                    Err(FsError::CrossDevice) if !touches.exchanges_names => {
                         Err(crate::again(crate::why::MOVED))
                     }
                     beside => beside,
@@ -146,15 +148,15 @@ impl Reader<'_> {
 impl Ctx<'_> {
     pub(crate) fn shard_command(&mut self, command: &ShardCommand) -> CommandReply {
         done(match command {
-            ShardCommand::Be(shard) => self.set_shard_identity(*shard),
-            ShardCommand::Follow { map, nodes: (desired, wake) } => {
+            ShardCommand::SetShardIdentity(shard) => self.set_shard_identity(*shard),
+            ShardCommand::CopyClusterState { map, nodes: (desired, wake) } => {
                 self.copy_first_shard_state(map.as_ref(), *desired, *wake)
             }
-            ShardCommand::Admit { session, client, label, holder } => {
+            ShardCommand::AdmitSession { session, client, label, holder } => {
                 self.copy_session(*session, *client, label, *holder)
             }
             ShardCommand::OpenPool(pool) => self.maps().create_pool_groups(*pool),
-            ShardCommand::Found(shard, group) => self.register_shard_group(*shard, group),
+            ShardCommand::RegisterShard(shard, group) => self.register_shard_group(*shard, group),
             ShardCommand::Prepare(p) => return CommandReply::Op(self.prepare(p)),
             ShardCommand::Commit {
                 tx: (tx, begun),
@@ -167,7 +169,7 @@ impl Ctx<'_> {
             } => {
                 let mut committed = false;
                 let commit = |ctx: &mut Self| {
-                    let to = Place { dir: *dir, name };
+                    let to = NameInDir { dir: *dir, name };
                     let outcome = ctx.commit_rename(*session, *tx, *begun, payload, to, *flags);
                     committed = outcome.is_ok();
                     outcome

@@ -29,12 +29,12 @@ use crate::state::counters::Counter;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::*;
 use crate::tree::directory::check_name;
-use ebb_dataplane_protocol::{Backing, HandleId, InodeId, MapVersion, SessionId, codec};
+use ebb_dataplane_protocol::{BackingObject, HandleId, InodeId, MapVersion, SessionId, codec};
 use ebb_metaplane_protocol::command::{OpOutcome, Prepare};
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
 use ebb_metaplane_protocol::rights::Holder;
-use ebb_metaplane_protocol::shards::{Fact, OutboxMessage, of_key};
-use ebb_metaplane_protocol::touches::Place;
+use ebb_metaplane_protocol::shards::{OutboxEvent, OutboxMessage, shard_of_key};
+use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::xattr::Xattrs;
 use ebb_metaplane_protocol::{FsError, FsResult, Time};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -82,8 +82,8 @@ pub(crate) struct ObjectInOtherShard {
 }
 
 impl ObjectInOtherShard {
-    fn released(self) -> Fact {
-        Fact::Released { key: self.key, inode: self.known_as, tx: self.tx }
+    fn released(self) -> OutboxEvent {
+        OutboxEvent::Released { key: self.key, inode: self.known_as, tx: self.tx }
     }
 }
 
@@ -116,7 +116,11 @@ impl Reader<'_> {
     }
 
     /// Returns up to `limit` unfinished renames to other shards, prepared at `since` or before.
-    pub fn undecided(&self, since: Time, limit: usize) -> FsResult<Vec<(u128, Prepared)>> {
+    pub fn undecided_transactions(
+        &self,
+        since: Time,
+        limit: usize,
+    ) -> FsResult<Vec<(u128, Prepared)>> {
         let mut found = Vec::new();
         for (k, v) in self.scan_prefix(&[PREPARED_TX_TABLE], None, usize::MAX) {
             let p: Prepared = codec::decode(&v).map_err(|_| corrupt("transaction"))?;
@@ -133,7 +137,7 @@ impl Reader<'_> {
         if self.any_with_prefix(&[PREPARED_TX_TABLE]) {
             let mut after = Vec::new();
             loop {
-                let page = self.entries_held(dir, &after, 100)?;
+                let page = self.entries_with_owners(dir, &after, 100)?;
                 let Some((last, _)) = page.last() else { break };
                 after.clone_from(last);
                 for (_, id) in page {
@@ -148,13 +152,13 @@ impl Reader<'_> {
     }
 
     /// Fails with `Elsewhere` if another shard is responsible for a name.
-    pub fn has_place(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
+    pub fn check_responsible_for_name(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
         self.check_name_in_this_shard(dir, name)?;
         self.inode(dir).map(drop)
     }
 
     /// Returns a subtree's inodes, its top included, whose attributes must still be read from S3.
-    pub fn attributes_due(&self, inode: InodeId) -> FsResult<Vec<InodeId>> {
+    pub fn inodes_lacking_attrs(&self, inode: InodeId) -> FsResult<Vec<InodeId>> {
         let mut due = Vec::new();
         for id in self.subtree(&*self.inode(inode)?)? {
             due.extend(self.find_inode(id)?.filter(|n| !n.attrs_complete).map(|n| n.id));
@@ -172,7 +176,7 @@ impl Reader<'_> {
     }
 
     /// Returns renames committed here, each with its source shard, which may not know the result.
-    pub fn committed(&self, limit: usize) -> FsResult<Vec<(u128, u8)>> {
+    pub fn committed_transactions(&self, limit: usize) -> FsResult<Vec<(u128, u8)>> {
         let all = self.scan_prefix(&[COMMITTED_TX_TABLE], None, limit);
         all.iter().map(|(k, v)| Ok((u128_at(k, 1)?, v.first().copied().unwrap_or(0)))).collect()
     }
@@ -244,7 +248,7 @@ impl Reader<'_> {
     /// Returns all directories of the subtree at a name, which a rename of that name would move.
     pub fn directories_at(&self, dir: InodeId, name: &[u8]) -> FsResult<Vec<InodeId>> {
         let mut dirs = Vec::new();
-        if let Some(root) = self.holder(dir, name)?
+        if let Some(root) = self.name_owner(dir, name)?
             && let Some(root) = self.find_inode(root)?
         {
             for id in self.subtree(&root)? {
@@ -274,9 +278,9 @@ impl Reader<'_> {
 
     /// Returns the S3 keys whose objects other metadata shards must still delete, according to the
     /// undelivered messages with serial numbers up to `last`.
-    pub fn released_elsewhere(&self, last: u64) -> FsResult<Vec<String>> {
+    pub fn keys_to_delete_in_other_shards(&self, last: u64) -> FsResult<Vec<String>> {
         let untaken = self.messages(usize::MAX)?.into_iter().filter(|m| m.number <= last);
-        Ok(untaken.filter_map(|m| m.fact.released().map(str::to_owned)).collect())
+        Ok(untaken.filter_map(|m| m.fact.released_key().map(str::to_owned)).collect())
     }
 
     /// Number of renames from other shards so far.
@@ -285,7 +289,7 @@ impl Reader<'_> {
     }
 
     /// Whether any prepared transaction hasn't ended.
-    pub fn has_prepared(&self) -> bool {
+    pub fn has_prepared_renames(&self) -> bool {
         self.any_with_prefix(&[PREPARED_TX_TABLE])
     }
 
@@ -319,7 +323,7 @@ impl Reader<'_> {
         let moving: BTreeSet<InodeId> = all.iter().copied().collect();
         let mut after_id = 0;
         loop {
-            let page = self.notices(after_id, 1_000)?;
+            let page = self.queued_primary_notices(after_id, 1_000)?;
             let Some((last, _)) = page.last() else { break };
             after_id = *last;
             if page.iter().any(|(_, notice)| moving.contains(&notice.inode())) {
@@ -337,7 +341,7 @@ impl Reader<'_> {
             let mut origin = self.provenance(id)?.unwrap_or_default();
             if origin.object.is_none() {
                 let remote =
-                    |b: &Backing| ObjectInOtherShard { key: b.key.clone(), known_as: id, tx };
+                    |b: &BackingObject| ObjectInOtherShard { key: b.key.clone(), known_as: id, tx };
                 origin.object = n.layout.backing.as_ref().map(remote);
             }
             let mut handles = Vec::new();
@@ -512,10 +516,10 @@ impl Ctx<'_> {
         tx: u128,
         begun: u64,
         payload: &[u8],
-        to: Place<'_>,
+        to: NameInDir<'_>,
         flags: u32,
     ) -> FsResult<OpOutcome> {
-        let Place { dir, name } = to;
+        let NameInDir { dir, name } = to;
         if begun < self.read().counter(Counter::OldestTransaction)? {
             return Err(crate::again(crate::why::MOVING));
         }
@@ -537,7 +541,7 @@ impl Ctx<'_> {
         self.read().check_outside_volumes(&parent, name)?;
         self.read().check_names(&parent, session)?;
         check_name(dir, name)?;
-        let target = match self.read().holder(dir, name)? {
+        let target = match self.read().name_owner(dir, name)? {
             Some(_) if flags & RENAME_NOREPLACE != 0 => return Err(FsError::Exists),
             Some(id) => Some(self.read().inode(id)?),
             None => None,
@@ -581,14 +585,14 @@ impl Ctx<'_> {
         &mut self,
         from: u8,
         t: MovedInode,
-        place: Option<Place<'_>>,
+        place: Option<NameInDir<'_>>,
         sessions: &[(SessionId, u128, String, Option<Holder>)],
     ) -> FsResult<()> {
         let (mut n, own) = (t.inode, self.read().shard()?);
         let id = n.id;
         n.set_moving(false);
         n.set_has_xattrs(false);
-        if let Some(Place { dir, name }) = place {
+        if let Some(NameInDir { dir, name }) = place {
             (n.parent, n.name) = (dir, name.to_vec());
             n.advance_ctime(self.now);
         }
@@ -612,7 +616,7 @@ impl Ctx<'_> {
         if !origin.known_to.contains(&from) {
             origin.known_to.push(from);
         }
-        if origin.object.as_ref().is_some_and(|o| of_key(&o.key, own.count) == own.own) {
+        if origin.object.as_ref().is_some_and(|o| shard_of_key(&o.key, own.count) == own.own) {
             // The inode has returned to the shard of its object's key, so the object is local
             // again.
             origin.object = None;
@@ -661,7 +665,7 @@ impl Ctx<'_> {
         let Some(mut origin) = self.read().provenance(inode)? else { return Ok(()) };
         let Some(object) = origin.object.take_if(|o| o.key == s3_key) else { return Ok(()) };
         self.kv.put(&key(PROVENANCE_TABLE, &[&be(inode.0)]), &codec::encode(&origin));
-        self.send(of_key(&object.key, shard.count), object.released())
+        self.send(shard_of_key(&object.key, shard.count), object.released())
     }
 
     /// Detaches and returns the S3 object that an abandoned inode has at another shard's key.
@@ -684,7 +688,7 @@ impl Ctx<'_> {
     ) -> FsResult<()> {
         let n = self.read().inode(inode)?;
         if n.layout.backing.as_ref().is_none_or(|b| b.key != object.key) {
-            let to = of_key(&object.key, self.read().shard()?.count);
+            let to = shard_of_key(&object.key, self.read().shard()?.count);
             return self.send(to, object.released());
         }
         self.kv.delete(&key(KEY_OWNER_TABLE, &[object.key.as_bytes()]));
@@ -697,7 +701,7 @@ impl Ctx<'_> {
     /// shard, that shard deletes the object after the inode's next upload.
     pub(crate) fn load_object(&mut self, s3_key: &str, inode: InodeId) -> FsResult<()> {
         let shard = self.read().shard()?;
-        if !shard.has_others() || of_key(s3_key, shard.count) == shard.own {
+        if !shard.has_others() || shard_of_key(s3_key, shard.count) == shard.own {
             self.set_owner(s3_key, inode);
             return Ok(());
         }
@@ -714,7 +718,8 @@ impl Ctx<'_> {
     /// Records an S3 object at a key of this shard, whose inode a dump loads into another shard.
     pub(crate) fn load_object_of_other_shard(&mut self, s3_key: &str, etag: &str) -> FsResult<()> {
         let shard = self.read().shard()?;
-        if of_key(s3_key, shard.count) != shard.own || self.read().owner_of(s3_key)?.is_some() {
+        if shard_of_key(s3_key, shard.count) != shard.own || self.read().owner_of(s3_key)?.is_some()
+        {
             return Ok(());
         }
         let state = self.read().key_state_or_owner(s3_key)?;
@@ -729,10 +734,10 @@ impl Ctx<'_> {
         }
         let Some(origin) = self.read().provenance(inode)? else { return Ok(()) };
         self.kv.delete(&key(PROVENANCE_TABLE, &[&be(inode.0)]));
-        origin.known_to.iter().try_for_each(|shard| self.send(*shard, Fact::Ended(inode)))
+        origin.known_to.iter().try_for_each(|shard| self.send(*shard, OutboxEvent::Ended(inode)))
     }
 
-    pub(crate) fn send(&mut self, to: u8, fact: Fact) -> FsResult<()> {
+    pub(crate) fn send(&mut self, to: u8, fact: OutboxEvent) -> FsResult<()> {
         let number = self.kv.next(Counter::NextMessage)?;
         let message = OutboxMessage { number, to, fact };
         self.kv.put(&key(OUTBOX_TABLE, &[&be(number)]), &codec::encode(&message));
@@ -748,11 +753,11 @@ impl Ctx<'_> {
         for message in messages {
             // The state of a moving inode may be outdated, so the sender must retry after the move.
             match &message.fact {
-                Fact::Released { inode, .. } => self.read().check_not_moving(*inode)?,
-                Fact::Closed(session, handle) => {
+                OutboxEvent::Released { inode, .. } => self.read().check_not_moving(*inode)?,
+                OutboxEvent::Closed(session, handle) => {
                     self.read().check_handle_not_moving(*session, *handle)?;
                 }
-                Fact::Ended(_) => {}
+                OutboxEvent::Ended(_) => {}
             }
         }
         let place = key(LAST_RECEIVED_TABLE, &[&[from]]);
@@ -763,9 +768,11 @@ impl Ctx<'_> {
             }
             last = message.number;
             match &message.fact {
-                Fact::Ended(inode) => self.kv.delete(&key(MOVED_INODE_TABLE, &[&be(inode.0)])),
-                Fact::Closed(session, handle) => self.close_or_forward(*session, *handle)?,
-                Fact::Released { key: s3_key, inode, tx } => {
+                OutboxEvent::Ended(inode) => {
+                    self.kv.delete(&key(MOVED_INODE_TABLE, &[&be(inode.0)]))
+                }
+                OutboxEvent::Closed(session, handle) => self.close_or_forward(*session, *handle)?,
+                OutboxEvent::Released { key: s3_key, inode, tx } => {
                     if self.read().departure_transaction(s3_key)? != *tx {
                         continue;
                     }

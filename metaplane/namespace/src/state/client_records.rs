@@ -1,7 +1,7 @@
 //! The records of sessions and handles. `clients/` has the commands that change them.
 
 use ebb_dataplane_protocol::{InodeId, Lineage, Sequence, SessionId, VolumeId};
-use ebb_metaplane_protocol::batch::Numbers;
+use ebb_metaplane_protocol::batch::ReservedInodeNumbers;
 use ebb_metaplane_protocol::rights::Holder;
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -42,7 +42,7 @@ pub(crate) struct DelegationState {
     /// The serial number of the session's last applied batch. A batch whose number isn't higher is
     /// a retry.
     pub(crate) batch: u64,
-    pub(crate) numbers: Numbers,
+    pub(crate) numbers: ReservedInodeNumbers,
 }
 
 /// The record of an open file handle of a session.

@@ -73,7 +73,7 @@ pub(crate) enum Counter {
     /// Number of renames from other metadata shards that were committed here.
     Renames = 39,
     /// The limits of automatic sizing, encoded by
-    /// [`ebb_metaplane_protocol::admin::Sizing::to_bits`]. 0: automatic sizing is off.
+    /// [`ebb_metaplane_protocol::admin::SizingLimits::to_bits`]. 0: automatic sizing is off.
     Sizing = 40,
     NextJob = 41,
     /// 1 if the cluster is read-only: only files of jobs can be changed.

@@ -11,7 +11,7 @@ use crate::state::dirtiness::Phase;
 use crate::state::inode_parts::{Charge, Directory, InlineCharge, LastUse};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{codec, *};
-use ebb_metaplane_protocol::attr::{Permissions, made_in};
+use ebb_metaplane_protocol::attr::{Permissions, inherited_mode_and_gid};
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::op::Name;
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Time};
@@ -146,7 +146,7 @@ impl Inode {
 
     /// Returns the S3 object of a clean inode, even if that object is still at an old key. `None`:
     /// the inode is dirty, or has no object or no name.
-    pub(crate) fn clean_object(&self) -> Option<&Backing> {
+    pub(crate) fn clean_object(&self) -> Option<&BackingObject> {
         self.layout.backing.as_ref().filter(|_| self.phase == Phase::Clean && self.nlink > 0)
     }
     /// Whether the inode's path is a key in S3.
@@ -174,7 +174,8 @@ impl Inode {
         kind: FileKind,
         requested: Permissions,
     ) -> Permissions {
-        let (mode, gid) = made_in(self.mode(), self.gid, kind, requested.mode, requested.gid);
+        let (mode, gid) =
+            inherited_mode_and_gid(self.mode(), self.gid, kind, requested.mode, requested.gid);
         Permissions { mode, uid: requested.uid, gid }
     }
     pub(crate) fn has_xattrs(&self) -> bool {
@@ -243,7 +244,7 @@ impl Inode {
             mtime: self.mtime,
             ctime: self.ctime,
             etag: self.etag,
-            is_implied: self.is_implied(),
+            is_implied_dir: self.is_implied(),
             generation: self.generation,
             content: self.layout.content,
             lineage: self.layout.lineage,
@@ -415,7 +416,7 @@ impl Ctx<'_> {
     ) -> FsResult<InodeId> {
         let n = self.kv.next(Counter::NextInode)?;
         let incarnation = Incarnation(self.read().counter(Counter::Incarnation)? as u16);
-        if n >= InodeId::counter_end(incarnation) {
+        if n >= InodeId::counter_limit(incarnation) {
             return Err(FsError::NoSpace);
         }
         let shard = self.read().shard_bits_for_new_inode(n, parent, kind)?;

@@ -5,7 +5,7 @@ use crate::Reader;
 use crate::state::counters::Counter;
 use crate::state::tables::{KEY_OWNER_TABLE, KEY_STATE_TABLE, key};
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::job::Purpose;
+use ebb_metaplane_protocol::job::TmpfilePurpose;
 use ebb_metaplane_protocol::touches::Touches;
 use ebb_metaplane_protocol::{FsError, FsResult, Op};
 
@@ -28,7 +28,7 @@ impl Reader<'_> {
         let touches = op.touches();
         let changed: Vec<InodeId> = match op {
             Op::BeginJob { .. } => Vec::new(),
-            Op::Reserve { purpose: Purpose::Bucket, .. } => return Ok(true),
+            Op::CreateTmpfile { purpose: TmpfilePurpose::Bucket, .. } => return Ok(true),
             // A mkdir of an existing name must get EEXIST and not EROFS, as in Linux: `mkdir -p`
             // relies on that.
             Op::Mkdir { parent, name, .. } if self.entry(*parent, name)?.is_some() => Vec::new(),
@@ -37,7 +37,7 @@ impl Reader<'_> {
                 Vec::from_iter(self.handle(session, *handle)?.map(|handle| handle.inode))
             }
             _ => {
-                let inode = touches.inode.filter(|_| touches.changes);
+                let inode = touches.inode.filter(|_| touches.changes_attrs);
                 touches.names().map(|place| place.dir).chain(inode).collect()
             }
         };
@@ -54,7 +54,8 @@ impl Reader<'_> {
     /// Whether an operation would require a delete in S3: it removes or renames a name that has an
     /// object, or renames a directory with objects below it.
     pub fn needs_delete(&self, touches: &Touches<'_>) -> bool {
-        let named = touches.removes.map(|place| self.existing_name_owner(place.dir, place.name));
+        let named =
+            touches.removed_name.map(|place| self.existing_name_owner(place.dir, place.name));
         let Some(Ok(n)) = named else { return false };
         // An inode without a backing object may still have an object at its key: one that is being
         // uploaded, or that of a file it replaced. The key then has a state record.

@@ -11,7 +11,7 @@ use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::{Directory, Origin};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX, SessionId};
-use ebb_metaplane_protocol::job::{RESERVED, SPILLED};
+use ebb_metaplane_protocol::job::{RESERVED_DIR_NAME, SPILL_KEY_PREFIX};
 use ebb_metaplane_protocol::{Attr, FsError, FsResult, Time};
 
 /// The result of looking up a name in the state machine alone, without asking S3.
@@ -50,7 +50,7 @@ pub(crate) fn check_name(dir: InodeId, name: &[u8]) -> FsResult<()> {
     if name.contains(&b'/') || name.contains(&0) || std::str::from_utf8(name).is_err() {
         return Err(FsError::Invalid("names are UTF-8 without '/' and NUL".into()));
     }
-    if dir == InodeId::ROOT && name == RESERVED {
+    if dir == InodeId::ROOT && name == RESERVED_DIR_NAME {
         return Err(crate::users::job::reserved_dir_error());
     }
     Ok(())
@@ -61,7 +61,9 @@ impl Reader<'_> {
     /// The key differs for each metadata shard that ever has the inode.
     pub(crate) fn temporary_key(&self, n: &crate::state::inode::Inode) -> FsResult<String> {
         let key = match n.is_in_job() {
-            true => format!("{SPILLED}{}/{:016x}", self.counter(Counter::Incarnation)?, n.id.0),
+            true => {
+                format!("{SPILL_KEY_PREFIX}{}/{:016x}", self.counter(Counter::Incarnation)?, n.id.0)
+            }
             false => format!(".ebb/tmp/{:016x}", n.id.0),
         };
         let shard = self.shard()?;
@@ -92,14 +94,14 @@ impl Reader<'_> {
         let shown = |v: &[u8]| u64_at(v, 0).map(InodeId);
         let is_root = dir == InodeId::ROOT;
         let mut found = self.entries_by(dir, after_name, limit + usize::from(is_root), shown)?;
-        found.retain(|(name, _)| !is_root || name != RESERVED);
+        found.retain(|(name, _)| !is_root || name != RESERVED_DIR_NAME);
         found.truncate(limit);
         Ok(found)
     }
 
     /// Like [`Self::entries`], but includes `.ebb`, and returns the inode that owns each name. For
     /// a hard link that is the link's hidden inode.
-    pub fn entries_held(
+    pub fn entries_with_owners(
         &self,
         dir: InodeId,
         after_name: &[u8],
@@ -195,7 +197,7 @@ impl Reader<'_> {
         };
         let mut at = InodeId::ROOT;
         for name in path.split('/') {
-            match self.holder(at, name.as_bytes())? {
+            match self.name_owner(at, name.as_bytes())? {
                 Some(next) => at = next,
                 None => return Ok(None),
             }
@@ -207,7 +209,7 @@ impl Reader<'_> {
     /// Finds the first component of an S3 key that is missing from a completely listed directory.
     /// Returns that directory, and the offset in the key where the component ends. `None`: no
     /// component is missing, or a lookup would ask S3 for it anyway.
-    pub fn unknown_name(&self, s3_key: &str) -> FsResult<Option<(InodeId, usize)>> {
+    pub fn first_missing_component(&self, s3_key: &str) -> FsResult<Option<(InodeId, usize)>> {
         let mut dir = InodeId::ROOT;
         let mut begin = 0;
         while begin < s3_key.len() {
@@ -220,7 +222,7 @@ impl Reader<'_> {
             {
                 return Ok(None);
             }
-            match self.holder(dir, name)? {
+            match self.name_owner(dir, name)? {
                 Some(file) if end == s3_key.len() => {
                     return Ok(self.is_obsolete_empty_dir(file)?.then_some((dir, end)));
                 }
@@ -250,7 +252,7 @@ impl Reader<'_> {
     }
 
     /// Returns a directory's S3 key prefix, and how much of that prefix has been listed.
-    pub fn directory_origin(&self, dir: InodeId) -> FsResult<(String, Origin)> {
+    pub fn prefix_and_listing_state(&self, dir: InodeId) -> FsResult<(String, Origin)> {
         let n = self.dir_inode(dir)?;
         let origin = n.dir.as_ref().map_or(Origin::Complete, |d| d.origin.clone());
         Ok((self.prefix_of(dir)?, origin))
@@ -258,14 +260,14 @@ impl Reader<'_> {
 
     /// Returns when a directory's listing from S3 was completed. `None`: the listing is incomplete,
     /// or the directory is in a job and so not in the bucket.
-    pub fn listed(&self, dir: InodeId) -> FsResult<Option<Time>> {
+    pub fn listed_at(&self, dir: InodeId) -> FsResult<Option<Time>> {
         let n = self.dir_inode(dir)?;
         let listed = n.dir.as_ref().filter(|d| d.origin == Origin::Complete && !n.is_in_job());
         Ok(listed.map(|d| d.listed))
     }
 
     /// Returns the two S3 keys that a name in `parent` could have: as a file, and as a directory.
-    pub fn s3_names(&self, parent: InodeId, name: &[u8]) -> FsResult<(String, String)> {
+    pub fn s3_keys_of_name(&self, parent: InodeId, name: &[u8]) -> FsResult<(String, String)> {
         check_name(parent, name)?;
         let prefix = self.prefix_of(parent)?;
         Ok((self.key_in(&prefix, name, false)?, self.key_in(&prefix, name, true)?))
@@ -309,12 +311,12 @@ impl Reader<'_> {
         if listed || check_name(parent, name).is_err() {
             return Ok(LookupState::Absent);
         }
-        let (file_key, dir_key) = self.s3_names(parent, name)?;
+        let (file_key, dir_key) = self.s3_keys_of_name(parent, name)?;
         Ok(LookupState::AskS3 { file_key, dir_key })
     }
 
     /// Directories of a subtree that aren't completely listed, at most `limit`.
-    pub fn incomplete_under(&self, root: InodeId, limit: usize) -> FsResult<Vec<InodeId>> {
+    pub fn unlisted_dirs_under(&self, root: InodeId, limit: usize) -> FsResult<Vec<InodeId>> {
         let mut found = Vec::new();
         let mut stack = vec![root];
         while let Some(at) = stack.pop() {

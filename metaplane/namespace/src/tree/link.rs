@@ -12,7 +12,7 @@ use crate::Reader;
 use crate::state::dirtiness::Phase;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{Backing, ContentId, InodeId, LayoutVersion, NAME_BYTES_MAX};
+use ebb_dataplane_protocol::{BackingObject, ContentId, InodeId, LayoutVersion, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{LINKS_MAX, Permissions};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::flush::{LinkTag, LinkVersion};
@@ -54,7 +54,7 @@ impl Inode {
 impl Reader<'_> {
     /// Returns the inode that owns a directory entry. For a hard link, that is the link's hidden
     /// inode, and not the linked file.
-    pub fn holder(&self, dir: InodeId, name: &[u8]) -> FsResult<Option<InodeId>> {
+    pub fn name_owner(&self, dir: InodeId, name: &[u8]) -> FsResult<Option<InodeId>> {
         match self.0.get(&key(DIR_ENTRY_TABLE, &[&be(dir.0), name])) {
             None => Ok(None),
             Some(v) => Ok(Some(name_owner_in_entry(&v)?)),
@@ -72,7 +72,7 @@ impl Reader<'_> {
         if name.len() > NAME_BYTES_MAX {
             return Err(FsError::NameTooLong);
         }
-        match self.holder(parent, name)? {
+        match self.name_owner(parent, name)? {
             Some(id) => self.inode(id),
             None => Err(FsError::NotFound),
         }
@@ -232,7 +232,7 @@ impl Ctx<'_> {
                 self.release_key(&mine.key, n.id)?;
                 let limit = mine.limit.min(theirs.length);
                 let at = theirs.key.clone();
-                n.layout.backing = Some(Backing { limit, ..theirs });
+                n.layout.backing = Some(BackingObject { limit, ..theirs });
                 n.layout.version = LayoutVersion(n.layout.version.0 + 1);
                 let file = n.id;
                 self.save(n)?;

@@ -11,7 +11,7 @@ use crate::state::tables::Ctx;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::object::Deleted;
+use ebb_metaplane_protocol::object::DeleteTarget;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
 
 impl Inode {
@@ -85,22 +85,22 @@ impl Ctx<'_> {
         session: SessionId,
         parent: InodeId,
         name: &[u8],
-        what: Deleted,
+        what: DeleteTarget,
     ) -> FsResult<OpOutcome> {
         let n = self.read().existing_name_owner(parent, name)?;
         match (what, n.is_dir()) {
-            (Deleted::File(_), true) => return Err(FsError::IsDirectory),
-            (Deleted::File(None), false) => {}
-            (Deleted::File(Some(etag)), false) => {
+            (DeleteTarget::File(_), true) => return Err(FsError::IsDirectory),
+            (DeleteTarget::File(None), false) => {}
+            (DeleteTarget::File(Some(etag)), false) => {
                 if self.read().lookup_existing(parent, name)?.etag != etag {
                     return Err(FsError::Exists);
                 }
             }
             (_, false) => return Err(FsError::NotDirectory),
-            (Deleted::Marker, true) if self.read().has_entries(n.id) => {
+            (DeleteTarget::Marker, true) if self.read().has_entries(n.id) => {
                 return self.delete_dir_marker(n);
             }
-            (Deleted::Implied, true) if !n.is_implied() => return Err(FsError::NotEmpty),
+            (DeleteTarget::Implied, true) if !n.is_implied() => return Err(FsError::NotEmpty),
             (_, true) => self.read().check_removable(&n, session)?,
         }
         let key = self.read().target_key(&n)?;

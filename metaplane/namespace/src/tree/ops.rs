@@ -13,10 +13,10 @@ use crate::users::job::Jobs;
 use ebb_dataplane_protocol::{GrantMode, HandleId, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::{Permissions, SetAttr, TimeChange};
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::job::RESERVED;
-use ebb_metaplane_protocol::op::{CommitWrite, Op, OpenMode, RELEASES_MAX};
-use ebb_metaplane_protocol::shards::Fact;
-use ebb_metaplane_protocol::touches::{Place, Touches};
+use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
+use ebb_metaplane_protocol::op::{CommitWrite, HANDLES_PER_RELEASE_MAX, Op, OpenMode};
+use ebb_metaplane_protocol::shards::OutboxEvent;
+use ebb_metaplane_protocol::touches::{NameInDir, Touches};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
 
 impl Reader<'_> {
@@ -30,19 +30,22 @@ impl Reader<'_> {
     /// Checks the names that an operation adds and removes. None may be delegated to another
     /// session, be in a job that has ended (PROTOCOL R87), or be part of a volume's path (R114).
     fn check_affected_names(&self, session: SessionId, touches: &Touches<'_>) -> FsResult<()> {
-        if touches.removes.is_some_and(|p| p.dir == InodeId::ROOT && p.name == RESERVED) {
+        if touches
+            .removed_name
+            .is_some_and(|p| p.dir == InodeId::ROOT && p.name == RESERVED_DIR_NAME)
+        {
             return Err(crate::users::job::reserved_dir_error());
         }
         if let Some(inode) = touches.inode
-            && self.covering(inode, session)?.is_some()
+            && self.covering_delegated_dir(inode, session)?.is_some()
         {
-            return Err(crate::again(crate::why::DELEGATED));
+            return Err(crate::again(crate::why::DELEGATED_REASON));
         }
-        for place in touches.removes.into_iter().chain(touches.adds) {
+        for place in touches.removed_name.into_iter().chain(touches.added_name) {
             let Some(dir) = self.find_inode(place.dir)? else { continue };
             self.check_names(&dir, session)?;
             self.check_job_is_open(&dir)?;
-            if touches.removes.is_some() {
+            if touches.removed_name.is_some() {
                 self.check_not_on_volume_path(&dir, place.name)?;
             }
             if touches.is_rename()
@@ -121,7 +124,7 @@ impl Ctx<'_> {
                 self.regrant(session, *handle, *write, *write_end)
             }
             Op::Release { handles } => {
-                if handles.len() > RELEASES_MAX {
+                if handles.len() > HANDLES_PER_RELEASE_MAX {
                     return Err(FsError::Invalid("too many handles in one request".into()));
                 }
                 for handle in handles {
@@ -133,7 +136,7 @@ impl Ctx<'_> {
                 Ok(OpOutcome::Done)
             }
             Op::Commit(c) => self.commit_write(session, c).map(OpOutcome::Attr),
-            Op::Reserve { purpose, dir, .. } => self.create_tmpfile(session, *purpose, *dir),
+            Op::CreateTmpfile { purpose, dir, .. } => self.create_tmpfile(session, *purpose, *dir),
             Op::Cancel { .. } => Err(FsError::Invalid("the operation was cancelled".into())),
             Op::Publish(p) => self.publish(session, p),
             Op::Batch(batch) => self.batch(session, batch),
@@ -161,14 +164,14 @@ impl Ctx<'_> {
                 let n = self.create_inode(*parent, name, kind, owner, &[])?;
                 Ok(OpOutcome::Attr(n.attr()))
             }
-            Op::Imply { parent, name, mode, uid, gid } => {
+            Op::MkdirWithoutMarker { parent, name, mode, uid, gid } => {
                 let owner = Permissions { mode: *mode, uid: *uid, gid: *gid };
                 self.mkdir_without_marker(*parent, name, owner)
             }
             Op::Delete { parent, name, what } => self.delete(session, *parent, name, *what),
             Op::Mknod { parent, name, kind, content, mode, uid, gid } => {
                 self.read().check_new_name(*parent, name, false)?;
-                if !kind.may_hold(content) {
+                if !kind.is_valid_inline_content(content) {
                     let why = "neither a special file nor a link with a target without NUL";
                     return Err(FsError::Invalid(why.into()));
                 } else if content.len() > SYMLINK_BYTES_MAX {
@@ -199,8 +202,8 @@ impl Ctx<'_> {
                 self.remove_name(&n)
             }
             Op::Rename { parent, name, new_parent, new_name, flags } => {
-                let from = Place { dir: *parent, name };
-                self.rename(session, from, Place { dir: *new_parent, name: new_name }, *flags)
+                let from = NameInDir { dir: *parent, name };
+                self.rename(session, from, NameInDir { dir: *new_parent, name: new_name }, *flags)
             }
         }
     }
@@ -378,7 +381,7 @@ impl Ctx<'_> {
             None => match self.read().shard_handle_moved_to(session, handle) {
                 Some(to) => {
                     self.kv.delete(&key(MOVED_HANDLE_TABLE, &[&be(session.0), &be(handle.0)]));
-                    self.send(to, Fact::Closed(session, handle))
+                    self.send(to, OutboxEvent::Closed(session, handle))
                 }
                 None => Ok(()),
             },
@@ -400,7 +403,9 @@ impl Ctx<'_> {
         }
         // Check the quota again: each write grant fitted by itself, but many of them together may
         // far exceed the quota (R123).
-        if n.size > before && self.read().is_far_over(n.volume, (n.size - before) * n.copies()) {
+        if n.size > before
+            && self.read().is_far_over_quota(n.volume, (n.size - before) * n.copies())
+        {
             return Err(FsError::QuotaExceeded);
         }
         let attr = n.attr();
@@ -493,17 +498,17 @@ impl Inode {
     /// Applies a writer's report of end offsets, mtime and attributes to the inode. Returns whether
     /// anything changed. After an error the inode is unchanged.
     pub(crate) fn merge_commit(&mut self, c: &CommitWrite, now: Time) -> FsResult<bool> {
-        if c.ends.iter().any(|&(g, end)| end > self.alloc_limit || g > self.generation) {
+        if c.end_offsets.iter().any(|&(g, end)| end > self.alloc_limit || g > self.generation) {
             return Err(FsError::Invalid("no grant covers these writes".into()));
         }
         if c.set.size.is_some() {
             return Err(FsError::Invalid("a commit sets no size".into()));
         }
         let before = self.size;
-        for &(generation, end) in &c.ends {
+        for &(generation, end) in &c.end_offsets {
             self.merge_end_offset(generation, end);
         }
-        if !c.ends.is_empty() {
+        if !c.end_offsets.is_empty() {
             self.renew_etag();
         }
         if let Some(t) = c.mtime {
@@ -521,7 +526,7 @@ fn apply_attrs(n: &mut Inode, set: &SetAttr, now: Time) -> bool {
         TimeChange::Now => now,
         TimeChange::At(t) => t,
     };
-    n.set_mode(set.mode_over(n.mode(), n.kind));
+    n.set_mode(set.mode_after_change(n.mode(), n.kind));
     if let Some(uid) = set.uid {
         n.uid = uid;
     }

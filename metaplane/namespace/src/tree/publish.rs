@@ -14,8 +14,8 @@ use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{GrantMode, HandleId, InlineData, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::job::Purpose;
-use ebb_metaplane_protocol::object::HEADERS;
+use ebb_metaplane_protocol::job::TmpfilePurpose;
+use ebb_metaplane_protocol::object::HEADERS_XATTR;
 use ebb_metaplane_protocol::op::{CommitWrite, Name, Publish, Replace, Source};
 use ebb_metaplane_protocol::xattr::{self, XattrMode};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Time};
@@ -62,7 +62,7 @@ impl Reader<'_> {
         replace: Replace,
     ) -> FsResult<Option<LoadedInode>> {
         self.refuse_in_shutdown()?;
-        let Some(old) = self.holder(dir.id, name)? else {
+        let Some(old) = self.name_owner(dir.id, name)? else {
             if let Replace::Version(..) = replace {
                 return Err(FsError::NotFound);
             }
@@ -89,7 +89,7 @@ impl Ctx<'_> {
     pub(crate) fn create_tmpfile(
         &mut self,
         session: SessionId,
-        purpose: Purpose,
+        purpose: TmpfilePurpose,
         dir: InodeId,
     ) -> FsResult<OpOutcome> {
         self.read().refuse_in_shutdown()?;
@@ -98,13 +98,13 @@ impl Ctx<'_> {
         self.read().check_quota(&dir, 0, 1)?;
         let pool = match self.read().replication_policy(&dir)? {
             Some(_) => self.pool_for(dir.id, FileKind::File)?,
-            None => self.maps().open_memory_pool_if(purpose == Purpose::JobInMemory)?,
+            None => self.maps().open_memory_pool_if(purpose == TmpfilePurpose::JobInMemory)?,
         };
         let id = self.new_inode_id_in(pool, InodeId::ROOT, FileKind::File)?;
         let mut n =
             Inode::new(id, FileKind::File, InodeId::ROOT, b"", Permissions::default(), self.now);
         (n.nlink, n.volume) = (0, self.read().volume_of(&dir)?);
-        n.set_in_job(purpose != Purpose::Bucket);
+        n.set_in_job(purpose != TmpfilePurpose::Bucket);
         n.grant_write(0, self.now)?;
         let grant = self.read().make_grant(&n, session, GrantMode::Write)?;
         let (attr, lineage) = (n.attr(), n.layout.lineage);
@@ -152,7 +152,7 @@ impl Ctx<'_> {
                 if let Some(object) = object {
                     let mut xattrs = Vec::new();
                     if let Some(headers) = &object.headers {
-                        xattr::change(&mut xattrs, HEADERS, Some(headers), XattrMode::Any)?;
+                        xattr::change(&mut xattrs, HEADERS_XATTR, Some(headers), XattrMode::Any)?;
                     }
                     n.etag = object.etag;
                     self.put_xattrs(&mut n, &xattrs);

@@ -12,7 +12,7 @@ use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::op::{RENAME_EXCHANGE, RENAME_NOREPLACE};
-use ebb_metaplane_protocol::touches::Place;
+use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{FsError, FsResult};
 
 impl Reader<'_> {
@@ -79,8 +79,8 @@ impl Ctx<'_> {
     pub(crate) fn rename(
         &mut self,
         session: SessionId,
-        from: Place<'_>,
-        to: Place<'_>,
+        from: NameInDir<'_>,
+        to: NameInDir<'_>,
         flags: u32,
     ) -> FsResult<OpOutcome> {
         let exchange = flags & RENAME_EXCHANGE != 0;
@@ -96,7 +96,7 @@ impl Ctx<'_> {
         }
         self.read().check_same_volume(&source, &dir)?;
         check_name(to.dir, to.name)?;
-        let target = match self.read().holder(to.dir, to.name)? {
+        let target = match self.read().name_owner(to.dir, to.name)? {
             Some(id) => Some(self.read().inode(id)?),
             None => None,
         };
@@ -164,7 +164,12 @@ impl Ctx<'_> {
 
     /// Updates a renamed inode: sets its parent and name, and makes it dirty so that its S3 object
     /// moves to the new key. For a directory, also queues the traversal of its subtree.
-    fn set_new_name(&mut self, n: &Inode, to: Place<'_>, old_key: Option<&str>) -> FsResult<()> {
+    fn set_new_name(
+        &mut self,
+        n: &Inode,
+        to: NameInDir<'_>,
+        old_key: Option<&str>,
+    ) -> FsResult<()> {
         let now = self.now;
         self.update(n.id, |n| {
             n.parent = to.dir;

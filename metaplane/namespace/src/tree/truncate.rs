@@ -11,7 +11,7 @@ use crate::state::inode::Inode;
 use crate::state::inode_parts::round_up_to_stripes;
 use ebb_dataplane_protocol::grant::PENDING_TRUNCATES_MAX;
 use ebb_dataplane_protocol::{FILE_BYTES_MAX, Generation, LayoutVersion, PendingTruncate};
-use ebb_metaplane_protocol::flush::Notice;
+use ebb_metaplane_protocol::flush::PrimaryNotice;
 use ebb_metaplane_protocol::{FsError, FsResult, Time};
 
 impl Inode {
@@ -32,7 +32,7 @@ impl Inode {
     ///
     /// Writes that no client has reported yet may reach past `self.size`. So if data nodes may have
     /// dirty data, even an extension is sent as a truncate: it may shorten such writes.
-    pub(crate) fn resize(&mut self, size: u64, now: Time) -> FsResult<Option<Notice>> {
+    pub(crate) fn resize(&mut self, size: u64, now: Time) -> FsResult<Option<PrimaryNotice>> {
         self.check_resize(size)?;
         let dirty_data = self.may_hold_dirty_data();
         if size == self.size && !dirty_data {
@@ -63,7 +63,7 @@ impl Inode {
         }
         self.remember_truncate(truncate);
         self.layout.truncates.push(truncate);
-        Ok(Some(Notice::ApplyLayout {
+        Ok(Some(PrimaryNotice::ApplyLayout {
             inode: self.id,
             generation: truncate.generation,
             alloc_limit: self.alloc_limit,
@@ -162,7 +162,7 @@ mod tests {
         let (g, v) = (n.generation, n.layout.version);
         n.merge_end_offset(g, 100);
         let notice = n.resize(10, Time(2)).expect("a truncate").expect("nodes must know");
-        assert!(matches!(notice, Notice::ApplyLayout { generation, .. } if generation == g));
+        assert!(matches!(notice, PrimaryNotice::ApplyLayout { generation, .. } if generation == g));
         assert!(n.generation > g && n.layout.version > v);
         n.merge_end_offset(g, 100);
         assert_eq!(n.size, 10, "the close came late");

@@ -54,13 +54,16 @@ impl Ctx<'_> {
         let before = xattr::copies_of(&xattrs);
         xattr::change(&mut xattrs, name, value, how)?;
         let copies = xattr::copies_of(&xattrs);
-        if name == xattr::REPLICAS && copies != before {
+        if name == xattr::REPLICAS_XATTR && copies != before {
             self.read().check_policy(&n, copies)?;
             self.maps().create_pool_groups(copies.and_then(Copies::pool).unwrap_or(0))?;
         }
         // The root directory can't have this setting: it has no marker object to store it in, and
         // each metadata shard has a root directory of its own.
-        if name == xattr::DURABILITY && value.is_some() && (!n.is_dir() || n.id == InodeId::ROOT) {
+        if name == xattr::DURABILITY_XATTR
+            && value.is_some()
+            && (!n.is_dir() || n.id == InodeId::ROOT)
+        {
             return crate::nodes::map::refused(
                 "user.ebb.durability is for directories below the root",
             );

@@ -9,7 +9,9 @@ use crate::state::counters::Counter;
 use crate::state::tables::*;
 use crate::users::quota::Account;
 use ebb_dataplane_protocol::{UserId, VolumeId, codec};
-use ebb_metaplane_protocol::bill::{Cached, Hours, LINES_MAX, Line, UsageScan, Used, hour_of};
+use ebb_metaplane_protocol::bill::{
+    BILL_LINES_MAX, BillLine, BillLinesByHour, CachedBytes, UsageByteMs, UsageScan, hour_of,
+};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
 use ebb_metaplane_protocol::user_table::UserTable;
 use ebb_metaplane_protocol::{FsResult, Time};
@@ -20,24 +22,24 @@ use std::collections::BTreeMap;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct UsageMeter {
     /// The bytes of the volume that data nodes held at the last usage scan.
-    cached: Cached,
+    cached: CachedBytes,
     /// The time up to which `sums` has accumulated the usage, in milliseconds since the Unix epoch.
     until_ms: i64,
-    sums: Used,
+    sums: UsageByteMs,
     /// The part of `sums` that was already copied into billing lines.
-    billed: Used,
+    billed: UsageByteMs,
     /// The highest total size that the volume's files have ever had, in bytes.
     pub(crate) peak_bytes: u64,
 }
 
 impl Account {
     /// Returns the volume's accumulated usage up to `now`, in byte-milliseconds.
-    pub(crate) fn used_until(&self, now: Time) -> Used {
+    pub(crate) fn used_until(&self, now: Time) -> UsageByteMs {
         let UsageMeter { cached, until_ms, sums, .. } = self.meter;
         let ms = (now.0 / 1_000_000).saturating_sub(until_ms).max(0) as u128;
         let [stored, device, memory] =
             [self.used.bytes, cached.device, cached.memory].map(|bytes| u128::from(bytes) * ms);
-        sums.plus(Used { stored, device, memory })
+        sums.plus(UsageByteMs { stored, device, memory })
     }
 
     /// Accumulates the volume's usage up to `now`. Call this before each change of the volume's
@@ -48,9 +50,9 @@ impl Account {
     }
 }
 
-fn line(user_table: &UserTable, owner: UserId, path: String, used: Used) -> Line {
+fn line(user_table: &UserTable, owner: UserId, path: String, used: UsageByteMs) -> BillLine {
     let user = user_table.user_of(owner).map_or(String::new(), |user| user.name.clone());
-    Line { owner, user, path, used }
+    BillLine { owner, user, path, used }
 }
 
 impl Reader<'_> {
@@ -71,8 +73,8 @@ impl Reader<'_> {
 
     /// Returns all billing lines, grouped by hour. The current hour also includes the usage that
     /// isn't in a stored line yet.
-    pub fn hours(&self, now: Time) -> FsResult<Hours> {
-        let mut hours: BTreeMap<u64, Vec<Line>> = BTreeMap::new();
+    pub fn bill_lines_by_hour(&self, now: Time) -> FsResult<BillLinesByHour> {
+        let mut hours: BTreeMap<u64, Vec<BillLine>> = BTreeMap::new();
         for (k, v) in self.scan_prefix(&[BILL_LINE_TABLE], None, usize::MAX) {
             let line = codec::decode(&v).map_err(|_| corrupt("line of the bill"))?;
             hours.entry(u64_at(&k, 1)?).or_default().push(line);
@@ -81,7 +83,7 @@ impl Reader<'_> {
         for (volume, owner, path) in self.billable_volumes(&user_table)? {
             let account = self.account(volume)?.unwrap_or_default();
             let used = account.used_until(now).since(account.meter.billed);
-            if used != Used::default() {
+            if used != UsageByteMs::default() {
                 hours.entry(hour_of(now)).or_default().push(line(&user_table, owner, path, used));
             }
         }
@@ -89,7 +91,7 @@ impl Reader<'_> {
     }
 
     /// Returns the earliest hour that has billing lines, provided that this hour has ended.
-    pub fn past_hour(&self) -> FsResult<Option<u64>> {
+    pub fn oldest_finished_bill_hour(&self) -> FsResult<Option<u64>> {
         let first = self.scan_prefix(&[BILL_LINE_TABLE], None, 1).pop().map(|(k, _)| u64_at(&k, 1));
         let now = hour_of(self.clock()?);
         Ok(first.transpose()?.filter(|hour| *hour < now))
@@ -98,12 +100,12 @@ impl Reader<'_> {
 
 impl Ctx<'_> {
     fn has_space_for_lines(&self) -> FsResult<bool> {
-        Ok(self.read().counter(Counter::Lines)? < LINES_MAX as u64)
+        Ok(self.read().counter(Counter::Lines)? < BILL_LINES_MAX as u64)
     }
 
-    fn add_line(&mut self, volume: VolumeId, mut line: Line) -> FsResult<()> {
+    fn add_line(&mut self, volume: VolumeId, mut line: BillLine) -> FsResult<()> {
         let place = key(BILL_LINE_TABLE, &[&be(hour_of(self.now)), &be(volume.0)]);
-        match self.kv.get(&place).and_then(|v| codec::decode::<Line>(&v).ok()) {
+        match self.kv.get(&place).and_then(|v| codec::decode::<BillLine>(&v).ok()) {
             Some(before) => line.used = line.used.plus(before.used),
             None => drop(self.kv.add(Counter::Lines, 1)?),
         }
@@ -126,7 +128,7 @@ impl Ctx<'_> {
         };
         account.advance_usage_meter(self.now);
         let used = account.meter.sums.since(account.meter.billed);
-        if used == Used::default() {
+        if used == UsageByteMs::default() {
             return Ok(());
         }
         account.meter.billed = account.meter.sums;

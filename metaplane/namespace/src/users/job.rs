@@ -18,7 +18,8 @@ use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId, codec};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::{
-    HOLD_MS_MAX, JOBS, JOBS_MAX, JobHints, JobInfo, JobTotals, LABEL_BYTES_MAX, RESERVED,
+    HOLD_MS_MAX, JOBS_DIR_NAME, JOBS_MAX, JobHints, JobInfo, JobTotals, LABEL_BYTES_MAX,
+    RESERVED_DIR_NAME,
 };
 use ebb_metaplane_protocol::user_table::Limits;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
@@ -110,13 +111,13 @@ impl Reader<'_> {
 
     /// Like [`Self::jobs`], with each job's usage up to `now`.
     pub fn jobs_at(&self, now: Time) -> FsResult<Vec<JobInfo>> {
-        self.check_name_in_this_shard(InodeId::ROOT, RESERVED)?;
+        self.check_name_in_this_shard(InodeId::ROOT, RESERVED_DIR_NAME)?;
         self.all_jobs()?.into_iter().map(|(number, job)| self.job_info(number, job, now)).collect()
     }
 
     /// The volume of a job.
     pub fn volume_of_job(&self, number: u64) -> FsResult<VolumeId> {
-        self.check_name_in_this_shard(InodeId::ROOT, RESERVED)?;
+        self.check_name_in_this_shard(InodeId::ROOT, RESERVED_DIR_NAME)?;
         self.job(number)?.map(|job| job.volume).ok_or(FsError::NoJob(number))
     }
 
@@ -149,7 +150,7 @@ impl Reader<'_> {
     }
 
     /// Whether any job has ended or expired, so that its directory still has to be removed.
-    pub fn has_job_steps(&self, now: Time) -> FsResult<bool> {
+    pub fn has_jobs_to_clean_up(&self, now: Time) -> FsResult<bool> {
         for (_, job) in self.all_jobs()? {
             if !self.is_live(&job, now)? {
                 return Ok(true);
@@ -165,7 +166,7 @@ impl Reader<'_> {
             return Ok(n.is_in_job());
         }
         if n.parent == InodeId::ROOT {
-            return Ok(n.name == RESERVED);
+            return Ok(n.name == RESERVED_DIR_NAME);
         }
         Ok(self.find_inode(n.parent)?.is_some_and(|dir| dir.is_in_job()))
     }
@@ -202,7 +203,7 @@ impl Jobs<'_, '_> {
     }
 
     fn live_job(&self, number: u64) -> FsResult<Job> {
-        self.ctx.read().check_name_in_this_shard(InodeId::ROOT, RESERVED)?;
+        self.ctx.read().check_name_in_this_shard(InodeId::ROOT, RESERVED_DIR_NAME)?;
         match self.ctx.read().job(number)? {
             Some(job) if self.ctx.read().is_live(&job, self.ctx.now)? => Ok(job),
             _ => Err(FsError::NoJob(number)),
@@ -230,7 +231,7 @@ impl Jobs<'_, '_> {
         }
         let pool = self.ctx.maps().open_memory_pool_if(hints.latency_sensitive)?;
         let mut jobs = InodeId::ROOT;
-        for name in [RESERVED, JOBS] {
+        for name in [RESERVED_DIR_NAME, JOBS_DIR_NAME] {
             jobs = match self.ctx.read().entry(jobs, name)? {
                 Some(there) => there,
                 None => {
@@ -340,7 +341,8 @@ impl Jobs<'_, '_> {
             if *left == 0 {
                 return Ok(false);
             }
-            let page = self.ctx.read().entries_held(dir, b"", NAMES_PER_REMOVAL_PAGE.min(*left))?;
+            let page =
+                self.ctx.read().entries_with_owners(dir, b"", NAMES_PER_REMOVAL_PAGE.min(*left))?;
             if page.is_empty() {
                 dirs.pop();
             }

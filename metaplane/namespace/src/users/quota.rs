@@ -28,7 +28,7 @@ const NEARLY_FULL_HEADROOM: Limits = Limits { bytes: 256 << 20, names: 4_096 };
 const UNLINKED_FILES_LIMIT_MIN: u64 = 16_384;
 
 /// When a volume exceeds its quota by this many bytes, its write grants are ended.
-pub const FAR_BYTES: u64 = 1 << 30;
+pub const QUOTA_OVERRUN_BYTES_MAX: u64 = 1 << 30;
 
 /// Quota that is set aside for sessions with delegations, which may add these names and bytes
 /// without asking the leader.
@@ -227,12 +227,12 @@ impl Reader<'_> {
         self.check_space(dir.volume, 0, n.size.saturating_sub(counted), counted)
     }
 
-    /// Whether `bytes` more would put a volume over its quota by more than [`FAR_BYTES`].
+    /// Whether `bytes` more would put a volume over its quota by more than [`QUOTA_OVERRUN_BYTES_MAX`].
     /// Well-behaved clients never get that far: they return their delegations when the volume is
     /// nearly full, and report their writes each second.
-    pub fn is_far_over(&self, volume: VolumeId, bytes: u64) -> bool {
+    pub fn is_far_over_quota(&self, volume: VolumeId, bytes: u64) -> bool {
         self.accounts(volume).flatten().any(|Account { limits, used, .. }| {
-            used.bytes.saturating_add(bytes) > limits.bytes.saturating_add(FAR_BYTES)
+            used.bytes.saturating_add(bytes) > limits.bytes.saturating_add(QUOTA_OVERRUN_BYTES_MAX)
         })
     }
 

@@ -17,8 +17,8 @@ use crate::state::tables::*;
 use ebb_dataplane_protocol::{
     FILE_BYTES_MAX, HandleId, Incarnation, InodeId, SessionId, VolumeId, codec,
 };
-use ebb_metaplane_protocol::flush::Notice;
-use ebb_metaplane_protocol::user_table::{Limits, UserTable, VolumeUse, is_within};
+use ebb_metaplane_protocol::flush::PrimaryNotice;
+use ebb_metaplane_protocol::user_table::{Limits, UserTable, VolumeUsageInShard, is_within};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,7 +49,7 @@ impl Reader<'_> {
 
     /// Whether the background pass that corrects the inodes' volume ids is running. Until it ends,
     /// stored volume ids may be wrong.
-    pub fn is_stamping(&self) -> FsResult<bool> {
+    pub fn is_volume_pass_running(&self) -> FsResult<bool> {
         Ok(self.counter(Counter::StampFrom)? != 0)
     }
 
@@ -72,7 +72,7 @@ impl Reader<'_> {
 
     /// The volume that an inode is in.
     pub(crate) fn volume_of(&self, n: &Inode) -> FsResult<VolumeId> {
-        if !n.has_key() || !self.is_stamping()? {
+        if !n.has_key() || !self.is_volume_pass_running()? {
             return Ok(n.volume);
         }
         self.volume_by_path(n.parent, n.is_dir().then_some(&n.name))
@@ -108,7 +108,11 @@ impl Reader<'_> {
 
     /// Returns the file that a handle has open, provided that the handle has never had a write
     /// grant.
-    pub fn read_by(&self, session: SessionId, handle: HandleId) -> FsResult<Option<InodeId>> {
+    pub fn file_of_read_only_handle(
+        &self,
+        session: SessionId,
+        handle: HandleId,
+    ) -> FsResult<Option<InodeId>> {
         Ok(self.handle(session, handle)?.filter(|h| !h.write).map(|h| h.inode))
     }
 
@@ -178,7 +182,7 @@ impl Reader<'_> {
 
     /// Scans up to `limit` more hard links, from `from` on. Returns the path of a link that is
     /// inside `path` while its file is outside, or the reverse. `from` is `None` at the end.
-    pub fn link_across(
+    pub fn find_link_across_path(
         &self,
         path: &str,
         from: &mut Option<Vec<u8>>,
@@ -200,13 +204,19 @@ impl Reader<'_> {
     }
 
     /// How much of each volume is used in this metadata shard.
-    pub fn volume_uses(&self) -> FsResult<Vec<VolumeUse>> {
-        let (is_stamping, mut uses) = (self.is_stamping()?, Vec::new());
+    pub fn volume_uses(&self) -> FsResult<Vec<VolumeUsageInShard>> {
+        let (is_volume_pass_running, mut uses) = (self.is_volume_pass_running()?, Vec::new());
         for volume in self.user_table()?.volumes {
             let Some(dir) = self.known_directory(&volume.path)? else { continue };
             let used = self.account(volume.id)?.unwrap_or_default().used;
-            let counted = !is_stamping && dir.dir.as_ref().is_some_and(|d| d.incomplete == 0);
-            uses.push(VolumeUse { id: volume.id, bytes: used.bytes, names: used.names, counted });
+            let counted =
+                !is_volume_pass_running && dir.dir.as_ref().is_some_and(|d| d.incomplete == 0);
+            uses.push(VolumeUsageInShard {
+                id: volume.id,
+                bytes: used.bytes,
+                names: used.names,
+                counted,
+            });
         }
         Ok(uses)
     }
@@ -285,7 +295,10 @@ impl Ctx<'_> {
     pub(crate) fn end_grants(&mut self, files: &[InodeId]) -> FsResult<()> {
         for &inode in files {
             if self.read().has_deleted(inode)? {
-                self.queue_primary_notice(Notice::Drop { inode, alloc_limit: FILE_BYTES_MAX })?;
+                self.queue_primary_notice(PrimaryNotice::Drop {
+                    inode,
+                    alloc_limit: FILE_BYTES_MAX,
+                })?;
             } else if self.read().inode(inode).is_ok() {
                 self.fence_generation(inode)?;
             }

@@ -83,7 +83,7 @@ impl Sim {
         }
         let layout = self.w.read().control_grant(attr.inode).expect("a file has a layout").layout;
         let object =
-            |base: Backing| self.w.bucket.objects.get(&base.key).expect("an object is gone");
+            |base: BackingObject| self.w.bucket.objects.get(&base.key).expect("an object is gone");
         let mut bytes =
             layout.backing.map_or(layout.inline_data.0, |base| object(base).body.clone());
         bytes.resize(attr.size as usize, 0);

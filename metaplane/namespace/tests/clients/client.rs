@@ -2,7 +2,7 @@
 
 use super::*;
 use ebb_client::delegated::{Decided, Delegated, New, Now, Queue};
-use ebb_metaplane_protocol::batch::{BYTES_MAX, Stat};
+use ebb_metaplane_protocol::batch::{BATCH_BYTES_MAX, DelegatedAttrs};
 
 /// How far a call has come.
 #[derive(Debug, Default)]
@@ -31,7 +31,7 @@ pub(super) struct Flight {
     pub(super) session: SessionId,
     pub(super) batch: Batch,
     sent: Instant,
-    pub(super) reply: Option<FsResult<Batched>>,
+    pub(super) reply: Option<FsResult<BatchReply>>,
 }
 
 pub(super) struct Client {
@@ -62,7 +62,7 @@ pub(super) struct Client {
 impl Client {
     pub(super) fn new(session: SessionId, rng: &mut StdRng) -> Self {
         let mut core =
-            Delegated::new(Queue::new(0, if rng.random() { 700 } else { BYTES_MAX }), ());
+            Delegated::new(Queue::new(0, if rng.random() { 700 } else { BATCH_BYTES_MAX }), ());
         core.in_session(session, 1);
         let (skew_ns, dir) = (rng.random_range(-1..=1) * 60_000 * MS, InodeId::ROOT);
         let (programs, flight, files, made_in, queued, recalls, owed) = Default::default();
@@ -138,7 +138,7 @@ impl Sim {
             1 => {
                 for dir in std::mem::take(&mut client.recalls) {
                     client.core.recall(0, dir);
-                    if client.core.holds(dir) || dir == ALL {
+                    if client.core.holds(dir) || dir == ALL_DELEGATIONS {
                         client.owed.entry(dir).or_default();
                     }
                 }
@@ -204,7 +204,7 @@ impl Sim {
                     if self.broken == Some(Break::FirstContent) && matches!(call, Call::Write(..)) {
                         touches.inode.take_if(|file| core.awaits_inline_data(*file));
                     }
-                    let place = touches.ends().map(|at| (at.dir, text(at.name)));
+                    let place = touches.unlinked_name().map(|at| (at.dir, text(at.name)));
                     let cached = place.and_then(|at| self.model.find(&at).ok());
                     let (number, open) = core.begin_request(&touches, cached.filter(|_| p == 1));
                     Stage::Announced(number, open)
@@ -272,7 +272,8 @@ impl Sim {
                 core.set(*inode, &SetAttr { mode: Some(*mode), ..SetAttr::default() }, now)
             }
             Call::Close(file, bytes) if !has_handle => {
-                let mut stat = core.attr(*file, instant).map(Stat::from).unwrap_or_default();
+                let mut stat =
+                    core.attr(*file, instant).map(DelegatedAttrs::from).unwrap_or_default();
                 if !bytes.is_empty() {
                     (stat.mtime, stat.ctime) = (now.day, now.day);
                 }

@@ -2,7 +2,9 @@
 
 use super::*;
 use crate::common::{Fate, attrs_of, making};
-use ebb_metaplane_protocol::flush::{Adopt, FlushPlan, ForeignObject, IngestEntry, IngestObject};
+use ebb_metaplane_protocol::flush::{
+    FlushPlan, ForeignObject, IngestEntry, IngestObject, OutsideChange,
+};
 
 impl Sim {
     /// Takes each flush one stage further, and begins new ones.
@@ -25,7 +27,7 @@ impl Sim {
             w.take_plan(ticket.inode, plan);
         }
         w.deliver_all();
-        w.done(Command::MoveStep(9));
+        w.done(Command::ContinueDirRenames(9));
         w.begin_deletes(9);
         let dirty = w.read().dirty_batch(20, Time(i64::MAX), None).expect("readable");
         w.begin_flush(dirty.iter().map(|d| d.inode).collect(), false);
@@ -65,7 +67,9 @@ impl Sim {
                 self.set_quota(u64::MAX);
             }
             24 => {
-                let Some(job) = self.job.take() else { return self.w.done(Command::JobStep(9)) };
+                let Some(job) = self.job.take() else {
+                    return self.w.done(Command::CleanUpJobs(9));
+                };
                 self.note("ended jobs", ());
                 self.w.op(self.outsider.0, Op::EndJob { job }).expect("ended");
                 self.model.0.retain(|inode, _| !self.in_job.contains(inode));
@@ -116,12 +120,17 @@ impl Sim {
             (is_plain && self.w.read().owner_of(&key) == Ok(Some(inode))).then_some(())?;
             let old_etag = Some(self.w.bucket.objects[&key].etag.clone());
             let object = Some(ForeignObject { etag, size, attrs });
-            self.w.done(Command::Adopt(vec![Adopt { inode, lineage, old_etag, object }]));
+            self.w.done(Command::Adopt(vec![OutsideChange { inode, lineage, old_etag, object }]));
         } else {
             let object = Some(IngestObject { key, etag, size });
             let entries = vec![IngestEntry { name: at.1.clone().into(), object, attrs }];
             let listed_at = self.w.read().sequence().expect("readable");
-            self.w.done(Command::Ingest { dir, listed_at, entries, page: None });
+            self.w.done(Command::Ingest {
+                dir,
+                applied_count_at_listing: listed_at,
+                entries,
+                page: None,
+            });
             // A key that is still ours is left to `flush_interleavings`.
             let inode = self.w.lookup(dir, &at.1).ok()?.inode;
             self.model.apply(&Call::Make(at.clone(), FileKind::File, None), inode);
@@ -143,13 +152,16 @@ impl Sim {
         for ((theirs, name), inode) in tree.names().choose_multiple(&mut self.rng, 4) {
             let (lineage, dir) =
                 (tree.0[&inode].lineage, if self.rng.random() { own } else { theirs });
-            let set = Act::Set { lineage, stat: Default::default(), inline_data: None };
-            let remove = Act::Remove { name: name.into(), at: Time(i64::MAX), lineage };
+            let set = ChangeKind::Set { lineage, stat: Default::default(), inline_data: None };
+            let remove = ChangeKind::Remove { name: name.into(), at: Time(i64::MAX), lineage };
             changes.extend([set, remove].map(|act| Change { dir, inode, act }));
             changes.push(making(inode.with_origin(0).0, own, "stolen", None));
-            changes.extend([making(number, theirs, "planted", None), Change::returns(theirs)]);
+            changes.extend([
+                making(number, theirs, "planted", None),
+                Change::delegation_return(theirs),
+            ]);
         }
-        changes.push(Change::returns(ALL));
+        changes.push(Change::delegation_return(ALL_DELEGATIONS));
         self.w.batch(session, changes, &[]);
     }
 }

@@ -66,9 +66,11 @@ impl Sim {
     pub(super) fn recall_all(&mut self, volume: VolumeId) -> bool {
         let holders = self.w.read().delegates(volume).expect("readable");
         for client in &mut self.clients {
-            client.recalls.extend(holders.iter().find(|h| h.0 == client.session).map(|_| ALL));
+            client
+                .recalls
+                .extend(holders.iter().find(|h| h.0 == client.session).map(|_| ALL_DELEGATIONS));
         }
-        self.withheld.insert(ALL, self.w.now + 20 * MS);
+        self.withheld.insert(ALL_DELEGATIONS, self.w.now + 20 * MS);
         holders.is_empty()
     }
 
@@ -97,10 +99,11 @@ impl Sim {
             .kv
             .0
             .insert(INLINE_BYTES_KEY.into(), (self.used()[0] + further).to_le_bytes().into());
-        let is_free =
-            |dir| self.withheld.get(&dir).max(self.withheld.get(&ALL)) < Some(&self.w.now);
-        let chosen = self.w.read().choose_delegations(session, &batch.wanted, is_free);
-        (batch.wanted.dirs, batch.must_end) =
+        let is_free = |dir| {
+            self.withheld.get(&dir).max(self.withheld.get(&ALL_DELEGATIONS)) < Some(&self.w.now)
+        };
+        let chosen = self.w.read().choose_delegations(session, &batch.wanted_delegations, is_free);
+        (batch.wanted_delegations.dirs, batch.must_recall_delegations) =
             (chosen.expect("readable"), self.rng.random_bool(0.01));
         // Above the numbers of `World::op`, so that the reply stays remembered.
         let (sequence, op) = (Sequence((1 << 32) + batch.number), Op::Batch(batch));
@@ -120,14 +123,16 @@ impl Sim {
     fn tamper(&self, c: usize, batch: &mut Batch) {
         if self.broken == Some(Break::DelegationState) && self.w.now < self.clients[c].paused_until
         {
-            batch.changes.insert(0, Change::returns(ALL));
+            batch.changes.insert(0, Change::delegation_return(ALL_DELEGATIONS));
         }
         for Change { inode, act, .. } in &mut batch.changes {
             match (self.broken, act) {
-                (Some(Break::Lineage), Act::Remove { lineage, .. }) => {
+                (Some(Break::Lineage), ChangeKind::Remove { lineage, .. }) => {
                     *lineage = self.model.get(*inode).map_or(*lineage, |node| node.lineage);
                 }
-                (Some(Break::Times), Act::Make { stat, .. }) => stat.ctime = Time(self.w.now),
+                (Some(Break::Times), ChangeKind::Make { stat, .. }) => {
+                    stat.ctime = Time(self.w.now)
+                }
                 _ => {}
             }
         }
@@ -147,14 +152,19 @@ impl Sim {
         let reply = match reply {
             CommandReply::Op(Err(error)) if session != self.clients[c].session => Err(error),
             CommandReply::Op(Ok(OpOutcome::Applied(mut applied))) => {
-                let is_whole = applied.dropped_in.iter().all(|dir| self.has_ended(*dir));
-                assert!(is_whole, "an honest change was dropped: {:?}", applied.dropped_in);
+                let is_whole =
+                    applied.dirs_with_dropped_changes.iter().all(|dir| self.has_ended(*dir));
+                assert!(
+                    is_whole,
+                    "an honest change was dropped: {:?}",
+                    applied.dirs_with_dropped_changes
+                );
                 if self.broken == Some(Break::Numbers) {
                     applied.numbers.0.iter_mut().for_each(|range| range.1 += 1_000);
                 }
                 let listing = |dir: &InodeId| self.w.read().listing(session, *dir).ok()?;
-                let listings = applied.delegated.iter().filter_map(listing).collect();
-                Ok(Batched { applied, listings, now: Time(self.w.now), ..Default::default() })
+                let listings = applied.delegated_dirs.iter().filter_map(listing).collect();
+                Ok(BatchReply { applied, listings, now: Time(self.w.now), ..Default::default() })
             }
             other => panic!("a batch was refused: {other:?}"),
         };
@@ -163,9 +173,9 @@ impl Sim {
             self.model.apply_queued(&change);
         }
         let is_held = |dir| self.w.read().stamp_of(client.session, dir) != Ok(None);
-        client
-            .owed
-            .retain(|dir, _| is_held(*dir) && !returned.iter().any(|r| [*dir, ALL].contains(r)));
+        client.owed.retain(|dir, _| {
+            is_held(*dir) && !returned.iter().any(|r| [*dir, ALL_DELEGATIONS].contains(r))
+        });
         for (n, name) in ["the limit of inline data", "a quota"].into_iter().enumerate() {
             let overruns = client.overruns[n] + u32::from(after[n] > before[n]);
             client.overruns[n] =
@@ -198,7 +208,11 @@ impl Sim {
     }
 
     fn covering(&self, c: usize, inode: InodeId) -> InodeId {
-        self.w.read().covering(inode, self.clients[c].session).expect("readable").unwrap_or(inode)
+        self.w
+            .read()
+            .covering_delegated_dir(inode, self.clients[c].session)
+            .expect("readable")
+            .unwrap_or(inode)
     }
 
     fn query(&mut self, c: usize, call: &Call) -> Option<()> {
@@ -207,7 +221,7 @@ impl Sim {
         self.recall(dir, Some(c))?;
         let mut answer = self.w.query(match call {
             Call::Lookup((_, name)) => {
-                Query::Lookup { parent: inode, name: name.clone().into(), ahead: 0 }
+                Query::Lookup { parent: inode, name: name.clone().into(), prefetch: 0 }
             }
             Call::List(..) => Query::ReadDir { inode, after: Vec::new(), limit: 1_000 },
             _ => Query::GetAttr(inode),
@@ -229,18 +243,20 @@ impl Sim {
 
     fn recall_for(&mut self, c: usize, op: &Op, why: &str) {
         let touches = op.touches();
-        if why == why::DELEGATED {
+        if why == why::DELEGATED_REASON {
             touches.names().for_each(|at| _ = self.recall(at.dir, Some(c)));
             let moved =
-                touches.removes.and_then(|at| self.model.find(&(at.dir, text(at.name))).ok());
+                touches.removed_name.and_then(|at| self.model.find(&(at.dir, text(at.name))).ok());
             moved.into_iter().for_each(|dir| _ = self.recall(dir, Some(c)));
-            let ends = touches.ends().and_then(|at| self.model.find(&(at.dir, text(at.name))).ok());
+            let ends = touches
+                .unlinked_name()
+                .and_then(|at| self.model.find(&(at.dir, text(at.name))).ok());
             for dir in ends.into_iter().chain(touches.inode.map(|inode| self.covering(c, inode))) {
                 self.recall(dir, None);
             }
         } else if let Some(account) = why.strip_prefix(why::RESERVED) {
             self.recall_all(VolumeId(account.parse().expect("a number")));
-        } else if let Some(at) = touches.adds.filter(|_| why == why::DELEGATED_BELOW) {
+        } else if let Some(at) = touches.added_name.filter(|_| why == why::DELEGATED_BELOW) {
             self.note("waits of long renames", c);
             self.recall_all(self.w.attr(at.dir).volume);
         }

@@ -16,10 +16,10 @@ use crate::common::{OpenFile, World, seeds_by_form};
 use client::Client;
 use ebb_client::delegated::WAIT_MAX;
 use ebb_dataplane_protocol::{
-    Backing, HandleId, InlineData, InodeId, Sequence, SessionId, VolumeId,
+    BackingObject, HandleId, InlineData, InodeId, Sequence, SessionId, VolumeId,
 };
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::batch::{ALL, Act, Batch, Batched, Change};
+use ebb_metaplane_protocol::batch::{ALL_DELEGATIONS, Batch, BatchReply, Change, ChangeKind};
 use ebb_metaplane_protocol::job::HOLD_MS_MAX;
 use ebb_metaplane_protocol::query::KnownPart;
 use ebb_metaplane_protocol::{

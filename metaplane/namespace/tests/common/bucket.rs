@@ -2,7 +2,7 @@
 
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::control::PutCondition;
-use ebb_metaplane_protocol::flush::{IngestAttrs, LinkTag, LinkVersion, More};
+use ebb_metaplane_protocol::flush::{IngestAttrs, LinkTag, LinkVersion, RareAttrs};
 use ebb_metaplane_protocol::xattr::Xattrs;
 use ebb_metaplane_protocol::{FileKind, Query, QueryReply, Time};
 use ebb_namespace::Machine;
@@ -95,12 +95,12 @@ pub fn attrs_of(o: &Object) -> IngestAttrs {
         uid: 0,
         gid: 0,
         mtime: o.mtime,
-        more: More::of(
+        more: RareAttrs::of(
             o.kind.is_inline().then(|| o.body.clone()),
             o.xattrs.clone(),
             o.link.as_ref().map(|(tag, _)| *tag),
         ),
-        complete: true,
-        foreign: false,
+        is_from_head: true,
+        has_foreign_metadata: false,
     }
 }

@@ -40,7 +40,7 @@ impl World {
     /// The inode at a key whose attributes are still unknown, with its object's etag.
     fn unseen(&self, key: &str) -> Option<(InodeId, String)> {
         let id = self.tree().into_iter().find(|(_, k)| k == key)?.0;
-        let (at, etag) = self.read().attrs_source(id).expect("readable")?;
+        let (at, etag) = self.read().key_and_etag_for_head(id).expect("readable")?;
         // It isn't known yet whether a directory has a marker.
         let etag = if etag.is_empty() { self.bucket.objects[key].etag.clone() } else { etag };
         (at == key).then_some((id, etag))
@@ -66,15 +66,15 @@ impl World {
                     uid: 0,
                     gid: 0,
                     mtime: o.mtime,
-                    more: More::None,
-                    complete: false,
-                    foreign: false,
+                    more: RareAttrs::None,
+                    is_from_head: false,
+                    has_foreign_metadata: false,
                 },
             });
         }
         let listed_at = self.read().sequence().expect("readable");
         let page = Some(IngestPage { from: String::new(), next: None });
-        self.done(Command::Ingest { dir, listed_at, entries, page });
+        self.done(Command::Ingest { dir, applied_count_at_listing: listed_at, entries, page });
         for name in names {
             let found = self.lookup(dir, &name).expect("there");
             if found.kind == FileKind::Directory {

@@ -39,8 +39,8 @@ impl World {
         self.done(Command::Rescued(Rescue { inode, generation, ranges: rescued }));
     }
     /// Whether the object comes from a request of ours that was given up.
-    pub(super) fn is_given_up(&self, key: &str, o: &Object) -> bool {
-        o.nonce.is_some_and(|n| self.read().is_given_up(key, n).expect("readable"))
+    pub(super) fn is_dangling_request(&self, key: &str, o: &Object) -> bool {
+        o.nonce.is_some_and(|n| self.read().is_dangling_request(key, n).expect("readable"))
     }
     /// Loses the reply of a request, which may still arrive later.
     pub(super) fn lose(&mut self, mut flight: Flight) {
@@ -56,7 +56,7 @@ impl World {
     }
     pub(super) fn doubt(&mut self, nonce: u128) {
         if self.doubts {
-            self.done(Command::KeyDoubt(vec![Doubt { nonce, valid_ms: VALID_MS }]));
+            self.done(Command::RecordLostReplies(vec![LostReply { nonce, valid_ms: VALID_MS }]));
         } else {
             self.done(Command::KeyDone(vec![(nonce, AttemptResult::Ambiguous)]));
         }
@@ -67,13 +67,15 @@ impl World {
         let Some(b) = plan.layout.backing.clone() else { return };
         let found = match self.bucket.objects.get(&b.key) {
             Some(o) if o.etag == b.etag => return,
-            Some(o) if self.is_given_up(&b.key, o) => BaseFound::LeftOver(left_over(o)),
-            Some(o) => BaseFound::Foreign(ForeignObject {
+            Some(o) if self.is_dangling_request(&b.key, o) => {
+                BaseKeyContent::LateObject(left_over(o))
+            }
+            Some(o) => BaseKeyContent::Foreign(ForeignObject {
                 etag: o.etag.clone(),
                 size: o.body.len() as u64,
                 attrs: attrs_of(o),
             }),
-            None => BaseFound::Gone,
+            None => BaseKeyContent::Gone,
         };
         self.done(Command::BaseChanged(vec![BaseChange {
             inode,
@@ -125,7 +127,9 @@ impl World {
                 continue;
             }
             let result = match self.bucket.objects.get(&w.key) {
-                Some(o) if self.is_given_up(&w.key, o) => AttemptResult::LeftOver(left_over(o)),
+                Some(o) if self.is_dangling_request(&w.key, o) => {
+                    AttemptResult::LateObject(left_over(o))
+                }
                 _ => AttemptResult::Deleted,
             };
             self.done(Command::KeyDone(vec![(nonce, result)]));
@@ -133,6 +137,6 @@ impl World {
     }
 }
 
-pub(super) fn left_over(o: &Object) -> LeftOver {
-    LeftOver { nonce: o.nonce.expect("ours"), etag: o.etag.clone(), length: o.body.len() as u64 }
+pub(super) fn left_over(o: &Object) -> LateObject {
+    LateObject { nonce: o.nonce.expect("ours"), etag: o.etag.clone(), length: o.body.len() as u64 }
 }

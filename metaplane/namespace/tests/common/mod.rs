@@ -142,7 +142,7 @@ impl World {
             cluster: ClusterId(7),
             pg_count: 64,
             incarnation: Incarnation(1),
-            backed,
+            lists_root_from_s3: backed,
             access: Default::default(),
         };
         assert_eq!(w.apply(format), CommandReply::Done);
@@ -197,7 +197,7 @@ impl World {
         Machine::query(&self.kv, &q)
     }
     pub fn lookup(&self, parent: InodeId, name: &str) -> FsResult<Attr> {
-        match self.query(Query::Lookup { parent, name: name.into(), ahead: 0 })? {
+        match self.query(Query::Lookup { parent, name: name.into(), prefetch: 0 })? {
             QueryReply::Attr(a) => Ok(a),
             other => panic!("{other:?}"),
         }
@@ -321,7 +321,7 @@ impl World {
     pub fn commit(&mut self, f: &mut OpenFile) -> FsResult<()> {
         let c = CommitWrite {
             inode: f.inode,
-            ends: f.ends.clone(),
+            end_offsets: f.ends.clone(),
             mtime: None,
             set: SetAttr::default(),
         };
@@ -330,7 +330,12 @@ impl World {
         Ok(())
     }
     pub fn close(&mut self, f: OpenFile) -> FsResult<()> {
-        let c = CommitWrite { inode: f.inode, ends: f.ends, mtime: None, set: SetAttr::default() };
+        let c = CommitWrite {
+            inode: f.inode,
+            end_offsets: f.ends,
+            mtime: None,
+            set: SetAttr::default(),
+        };
         let committed = self.op(f.session, Op::Commit(c));
         self.op(f.session, Op::Release { handles: vec![f.handle] })?;
         // An abandoned file has lost its handles.
@@ -370,7 +375,7 @@ impl World {
     // --- leader ------------------------------------------------------------------------------
 
     pub fn begin_flush(&mut self, inodes: Vec<InodeId>, via_temporary: bool) {
-        match self.apply(Command::FlushBegin { inodes, via_temporary }) {
+        match self.apply(Command::FlushBegin { inodes, via_temporary_key: via_temporary }) {
             CommandReply::Tickets(t) => self.begun.extend(t),
             other => panic!("{other:?}"),
         }
@@ -476,7 +481,7 @@ impl World {
             _ => plan.target.clone().expect("the plan has its bytes"),
         };
         Ok(Object {
-            etag: if plan.in_parts { "-1".to_owned() } else { String::new() },
+            etag: if plan.forces_multipart { "-1".to_owned() } else { String::new() },
             body,
             nonce: Some(plan.nonce),
             mode: plan.attr.mode,
@@ -503,7 +508,7 @@ impl World {
             Some(o) if *condition == PutCondition::IfMatch(o.etag.clone()) => {
                 AttemptResult::Failed("the request had no effect".into())
             }
-            Some(o) if self.is_given_up(key, o) => AttemptResult::LeftOver(left_over(o)),
+            Some(o) if self.is_dangling_request(key, o) => AttemptResult::LateObject(left_over(o)),
             Some(o) => AttemptResult::Foreign(ForeignObject {
                 etag: o.etag.clone(),
                 size: o.body.len() as u64,
@@ -619,26 +624,26 @@ impl World {
         }
     }
     /// Delivers one notice to the node, and acknowledges it.
-    pub fn deliver(&mut self, id: u64, notice: &Notice) {
+    pub fn deliver(&mut self, id: u64, notice: &PrimaryNotice) {
         match notice {
-            Notice::FlushDone { inode, generation, .. } => {
+            PrimaryNotice::FlushDone { inode, generation, .. } => {
                 let h = self.node.entry(*inode).or_default();
                 h.extents.retain(|e| e.0 > generation.0);
                 h.pins.retain(|&g, _| g > generation.0);
             }
-            Notice::FlushAborted { inode, generation, .. } => {
+            PrimaryNotice::FlushAborted { inode, generation, .. } => {
                 let h = self.node.entry(*inode).or_default();
                 h.pins.retain(|&g, _| g > generation.0);
             }
-            Notice::ApplyLayout { inode, .. } => {
+            PrimaryNotice::ApplyLayout { inode, .. } => {
                 if let Ok(grant) = self.read().control_grant(*inode) {
                     self.node.entry(*inode).or_default().install(&grant.layout);
                 }
             }
-            Notice::Drop { inode, .. } => {
+            PrimaryNotice::Drop { inode, .. } => {
                 self.node.remove(inode);
             }
-            Notice::Fence { inode, generation, .. } => {
+            PrimaryNotice::Fence { inode, generation, .. } => {
                 let (has_data, high_water) =
                     self.node.entry(*inode).or_default().seal(generation.0);
                 self.done(Command::Fenced(vec![SealedInode {
@@ -655,7 +660,7 @@ impl World {
     }
     pub fn deliver_all(&mut self) {
         for _ in 0..1_000 {
-            let notices = self.read().notices(0, 1_000).expect("readable");
+            let notices = self.read().queued_primary_notices(0, 1_000).expect("readable");
             if notices.is_empty() {
                 return;
             }
@@ -668,9 +673,9 @@ impl World {
 
     /// Reports that no session has an open lease on an unlinked file.
     pub fn reap(&mut self) {
-        let lingering = self.read().lingering(None, 10_000).expect("readable");
+        let lingering = self.read().unlinked_leased_files(None, 10_000).expect("readable");
         if !lingering.is_empty() {
-            self.done(Command::Reap(lingering));
+            self.done(Command::DeleteUnlinked(lingering));
         }
     }
 
@@ -689,8 +694,8 @@ impl World {
             self.look_up_keys();
             self.run_final_checks();
             self.deliver_all();
-            while self.read().pending_moves().expect("readable") > 0 {
-                self.done(Command::MoveStep(7));
+            while self.read().pending_dir_renames().expect("readable") > 0 {
+                self.done(Command::ContinueDirRenames(7));
             }
             let via = std::mem::take(&mut self.via_temporary);
             if !via.is_empty() {
@@ -709,10 +714,10 @@ impl World {
             }
             self.begin_deletes(10_000);
             let counts = self.read().counts().expect("readable");
-            let notices = self.read().notices(0, 10).expect("readable");
+            let notices = self.read().queued_primary_notices(0, 10).expect("readable");
             if counts.dirty_inodes == 0
                 && counts.pending_keys == 0
-                && counts.moves == 0
+                && counts.dir_renames == 0
                 && notices.is_empty()
                 && self.flights.is_empty()
             {

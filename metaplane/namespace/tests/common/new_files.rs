@@ -3,9 +3,12 @@
 use super::{OpenFile, World};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::batch::{Act, Applied, Batch, Change, LISTED_MAX, Stat, Wanted};
+use ebb_metaplane_protocol::batch::{
+    Batch, BatchOutcome, Change, ChangeKind, DELEGATED_ENTRIES_MAX, DelegatedAttrs,
+    WantedDelegations,
+};
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::job::Purpose;
+use ebb_metaplane_protocol::job::TmpfilePurpose;
 use ebb_metaplane_protocol::object::NewObject;
 use ebb_metaplane_protocol::op::{CommitWrite, Op, Publish, Replace, Source};
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult, Time};
@@ -16,15 +19,27 @@ fn publishing(parent: InodeId, name: &str, replace: Replace, source: Source) -> 
 
 /// A batch that asks for `dirs`.
 pub fn batch(number: u64, changes: Vec<Change>, dirs: &[InodeId]) -> Batch {
-    let wanted = Wanted { dirs: dirs.to_vec(), is_deep: false, names_max: LISTED_MAX };
-    Batch { number, changes, wanted, ..Batch::default() }
+    let wanted_delegations = WantedDelegations {
+        dirs: dirs.to_vec(),
+        includes_subdirs: false,
+        names_max: DELEGATED_ENTRIES_MAX,
+    };
+    Batch { number, changes, wanted_delegations, ..Batch::default() }
 }
 
 /// The change that makes a file.
 pub fn making(number: u64, dir: InodeId, name: &str, inline_data: Option<&[u8]>) -> Change {
-    let (stat, inline_data) =
-        (Stat { mode: 0o640, ..Stat::default() }, inline_data.map(|b| InlineData(b.to_vec())));
-    let act = Act::Make { name: name.into(), at: Time(1), kind: FileKind::File, stat, inline_data };
+    let (stat, inline_data) = (
+        DelegatedAttrs { mode: 0o640, ..DelegatedAttrs::default() },
+        inline_data.map(|b| InlineData(b.to_vec())),
+    );
+    let act = ChangeKind::Make {
+        name: name.into(),
+        at: Time(1),
+        kind: FileKind::File,
+        stat,
+        inline_data,
+    };
     Change { dir, inode: InodeId(number).with_origin(dir.origin()), act }
 }
 
@@ -49,7 +64,7 @@ impl World {
             other => panic!("{other:?}"),
         }
     }
-    pub fn batch(&mut self, s: SessionId, changes: Vec<Change>, dirs: &[InodeId]) -> Applied {
+    pub fn batch(&mut self, s: SessionId, changes: Vec<Change>, dirs: &[InodeId]) -> BatchOutcome {
         match self.op(s, Op::Batch(batch(self.log.len() as u64, changes, dirs))) {
             Ok(OpOutcome::Applied(applied)) => applied,
             other => panic!("{other:?}"),
@@ -57,14 +72,14 @@ impl World {
     }
     /// Whether the session gets the directory.
     pub fn delegate(&mut self, s: SessionId, dir: InodeId) -> bool {
-        self.batch(s, Vec::new(), &[dir]).delegated == [dir]
+        self.batch(s, Vec::new(), &[dir]).delegated_dirs == [dir]
     }
     /// Whether a batch with this change is taken.
     pub fn queue(&mut self, s: SessionId, change: Change) -> bool {
-        self.batch(s, vec![change], &[]).dropped_in.is_empty()
+        self.batch(s, vec![change], &[]).dirs_with_dropped_changes.is_empty()
     }
     pub fn give_back(&mut self, s: SessionId, dir: InodeId) {
-        assert!(self.queue(s, Change::returns(dir)));
+        assert!(self.queue(s, Change::delegation_return(dir)));
     }
     /// Makes a file by a batch. `None`: it was dropped.
     pub fn make(
@@ -82,9 +97,13 @@ impl World {
     }
     /// Whether a file that was made without inline data gets these bytes.
     pub fn fill(&mut self, s: SessionId, dir: InodeId, inode: InodeId, bytes: &[u8]) -> bool {
-        let stat = Stat { mode: 0o600, ctime: Time(self.now), ..Stat::default() };
-        let act =
-            Act::Set { lineage: Lineage(1), stat, inline_data: Some(InlineData(bytes.to_vec())) };
+        let stat =
+            DelegatedAttrs { mode: 0o600, ctime: Time(self.now), ..DelegatedAttrs::default() };
+        let act = ChangeKind::Set {
+            lineage: Lineage(1),
+            stat,
+            inline_data: Some(InlineData(bytes.to_vec())),
+        };
         let is_taken = self.queue(s, Change { dir, inode, act });
         if is_taken {
             assert_eq!(self.expected.insert(inode, bytes.to_vec()), Some(vec![]), "it hides bytes");
@@ -92,10 +111,10 @@ impl World {
         is_taken
     }
     pub fn reserve(&mut self, s: SessionId) -> FsResult<OpenFile> {
-        self.reserve_for(s, Purpose::Bucket)
+        self.reserve_for(s, TmpfilePurpose::Bucket)
     }
-    pub fn reserve_for(&mut self, s: SessionId, purpose: Purpose) -> FsResult<OpenFile> {
-        match self.op(s, Op::Reserve { purpose, shard: 0, dir: InodeId::ROOT })? {
+    pub fn reserve_for(&mut self, s: SessionId, purpose: TmpfilePurpose) -> FsResult<OpenFile> {
+        match self.op(s, Op::CreateTmpfile { purpose, shard: 0, dir: InodeId::ROOT })? {
             OpOutcome::Opened { attr, handle, grant, .. } => {
                 self.expected.insert(attr.inode, Vec::new());
                 Ok(OpenFile { session: s, handle, inode: attr.inode, grant, ends: Vec::new() })
@@ -140,7 +159,7 @@ impl World {
             object,
             commit: CommitWrite {
                 inode: f.inode,
-                ends: f.ends.clone(),
+                end_offsets: f.ends.clone(),
                 mtime: None,
                 set: SetAttr::default(),
             },

@@ -36,7 +36,7 @@ pub fn load(records: &[Record], page: usize) -> (MemKv, Vec<CommandReply>) {
         cluster,
         pg_count: 64,
         incarnation,
-        backed: true,
+        lists_root_from_s3: true,
         access: Default::default(),
     };
     let pages = records.chunks(page).map(|p| Command::Load(LoadStep::Records, p.to_vec()));

@@ -156,7 +156,8 @@ fn nothing_of_a_job_is_flushed_or_stays_behind() {
         finish(&mut r);
         adopt_foreign_objects(&mut r);
         r.w.check_bucket();
-        let held = |pg| r.w.read().held_in(PgId(pg), u64::MAX, None, 9).expect("readable");
+        let held =
+            |pg| r.w.read().dirty_inodes_at_risk(PgId(pg), u64::MAX, None, 9).expect("readable");
         assert!((0..64).all(|pg| held(pg).is_empty()), "seed {seed}: S3 has everything");
         let mut other = MemKv::default();
         for entry in &r.w.log {

@@ -4,7 +4,7 @@ use super::finish;
 use super::run::Run;
 use crate::common::*;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::object::{Deleted, Etag, NewObject};
+use ebb_metaplane_protocol::object::{DeleteTarget, Etag, NewObject};
 use ebb_metaplane_protocol::op::Op;
 use ebb_metaplane_protocol::{FileKind, FsError};
 use rand::Rng;
@@ -13,13 +13,13 @@ use std::collections::HashMap;
 /// One request. No directory gets a marker by it.
 fn request(r: &mut Run, number: u128) {
     let (s, parent, name) = (r.sessions[0], r.dir(), r.name());
-    let was_implied = r.w.attr(parent).is_implied;
+    let was_implied = r.w.attr(parent).is_implied_dir;
     let delete = |what| Op::Delete { parent, name: name.into(), what };
     let op = match r.rng.random_range(0..8) {
-        0 | 1 => Op::Imply { parent, name: name.into(), mode: 0o755, uid: 0, gid: 0 },
-        2 => delete(Deleted::File(None)),
-        3 | 4 => delete(Deleted::Marker),
-        5 => delete(Deleted::Implied),
+        0 | 1 => Op::MkdirWithoutMarker { parent, name: name.into(), mode: 0o755, uid: 0, gid: 0 },
+        2 => delete(DeleteTarget::File(None)),
+        3 | 4 => delete(DeleteTarget::Marker),
+        5 => delete(DeleteTarget::Implied),
         _ => {
             let mut f = r.w.reserve(s).expect("room");
             r.w.write(&mut f, 0, b"put").expect("written");
@@ -29,12 +29,12 @@ fn request(r: &mut Run, number: u128) {
                 assert_eq!((attr.etag, attr.xattrs), (etag, true));
             }
             r.w.close(f).expect("a release never fails");
-            delete(Deleted::File(Some(Etag::default())))
+            delete(DeleteTarget::File(Some(Etag::default())))
         }
     };
-    let is_spoilt = matches!(op, Op::Delete { what: Deleted::File(Some(_)), .. });
+    let is_spoilt = matches!(op, Op::Delete { what: DeleteTarget::File(Some(_)), .. });
     assert!(r.w.op(s, op).is_err() || !is_spoilt, "a file with another etag was deleted");
-    assert_eq!(r.w.attr(parent).is_implied, was_implied);
+    assert_eq!(r.w.attr(parent).is_implied_dir, was_implied);
     r.forget_gone();
 }
 
@@ -57,8 +57,8 @@ fn an_implied_directory_has_no_marker_and_an_md5_never_has_two_contents() {
             }
         }
         finish(&mut r);
-        implied += r.w.tree().iter().filter(|(id, _)| r.w.attr(*id).is_implied).count();
-        r.w.check_bucket_but(|attr| attr.is_implied);
+        implied += r.w.tree().iter().filter(|(id, _)| r.w.attr(*id).is_implied_dir).count();
+        r.w.check_bucket_but(|attr| attr.is_implied_dir);
     }
     assert!(implied > 0 || std::env::var("EBB_SEED").is_ok());
 }

@@ -3,9 +3,9 @@
 use crate::common::*;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::batch::ALL;
+use ebb_metaplane_protocol::batch::ALL_DELEGATIONS;
 use ebb_metaplane_protocol::command::{Command, CommandReply};
-use ebb_metaplane_protocol::flush::{Adopt, ForeignObject};
+use ebb_metaplane_protocol::flush::{ForeignObject, OutsideChange};
 use ebb_metaplane_protocol::op::{Op, RENAME_EXCHANGE, Replace};
 use ebb_metaplane_protocol::xattr::XattrMode;
 use ebb_metaplane_protocol::{FsError, NodeCall, Time};
@@ -53,7 +53,7 @@ pub(crate) fn register(store: u128) -> Command {
     Command::RegisterNode(NodeCall::Register {
         name: String::new(),
         store,
-        known_as: None,
+        stored_node_id: None,
         host: "h".into(),
         ports: vec![1],
         capacity_bytes: 1 << 30,
@@ -220,7 +220,7 @@ impl Run {
             (1 | 2, _) if all.len() < 3 => {
                 let _ = crate::jobs::begin(&mut self.w, s, "job", 0);
             }
-            _ => self.w.done(Command::JobStep(2)),
+            _ => self.w.done(Command::CleanUpJobs(2)),
         }
         self.forget_gone();
     }
@@ -325,7 +325,7 @@ impl Run {
                 self.spilled.push(inode);
                 self.w.begin_flush(vec![inode], true);
             }
-            3 => self.w.give_back(s, ALL),
+            3 => self.w.give_back(s, ALL_DELEGATIONS),
             4 => {
                 // Handles of files that never get a name end, too.
                 let f = self.unnamed.swap_remove(i);
@@ -361,7 +361,7 @@ impl Run {
         if let Some((s, (dir, file))) = self.empty.pop().filter(|(s, _)| self.sessions.contains(s))
         {
             self.filled += usize::from(self.w.fill(s, dir, file, &bytes));
-            return self.w.give_back(s, ALL);
+            return self.w.give_back(s, ALL_DELEGATIONS);
         }
         self.w.delegate(s, d);
         let before = self.w.read().delegated_to_another(d, SessionId(0)).expect("readable");
@@ -381,7 +381,7 @@ impl Run {
 
     /// Until then a file that may get inline data is not flushed, and other sessions don't open it.
     pub(crate) fn end_delegations(&mut self) {
-        self.sessions.iter().for_each(|s| self.w.give_back(*s, ALL));
+        self.sessions.iter().for_each(|s| self.w.give_back(*s, ALL_DELEGATIONS));
     }
 
     pub(crate) fn leader_step(&mut self) {
@@ -425,7 +425,7 @@ impl Run {
                 self.w.flight_done(i, fate, ambiguous);
             }
             9 => {
-                let notices = self.w.read().notices(0, 20).expect("readable");
+                let notices = self.w.read().queued_primary_notices(0, 20).expect("readable");
                 if let Some((id, n)) = notices.choose(&mut self.rng).cloned() {
                     self.w.deliver(id, &n);
                 }
@@ -435,7 +435,7 @@ impl Run {
                 self.w.look_up_keys();
                 self.w.run_final_checks();
             }
-            12 => self.w.done(Command::MoveStep(2)),
+            12 => self.w.done(Command::ContinueDirRenames(2)),
             13 if self.rng.random_bool(0.2) => self.w.crash_leader(),
             _ => {
                 let via = std::mem::take(&mut self.w.via_temporary);
@@ -516,7 +516,7 @@ impl Run {
         for (inode, want) in &self.w.expected {
             let Ok(grant) = r.control_grant(*inode) else { continue };
             let pg = PgId::of(*inode, StripeIndex(0), PgCount::new(64));
-            let held = r.held_in(pg, u64::MAX, None, usize::MAX).expect("readable");
+            let held = r.dirty_inodes_at_risk(pg, u64::MAX, None, usize::MAX).expect("readable");
             let may = grant.alloc_limit > 0 && grant.generation > grant.layout.clean_generation;
             assert_eq!(held.contains(inode), may, "{inode}: the table is wrong");
             assert_eq!(r.may_replace_member(pg, u64::MAX), Ok(held.is_empty()));
@@ -544,7 +544,11 @@ impl Run {
         let w = &mut self.w;
         let cut_off = w.read().sequence().expect("readable");
         let held = |w: &World| -> BTreeSet<InodeId> {
-            let of = |pg| w.read().held_in(PgId(pg), cut_off, None, usize::MAX).expect("readable");
+            let of = |pg| {
+                w.read()
+                    .dirty_inodes_at_risk(PgId(pg), cut_off, None, usize::MAX)
+                    .expect("readable")
+            };
             (0..64).flat_map(of).collect()
         };
         let mut had = BTreeMap::new();
@@ -556,18 +560,19 @@ impl Run {
         let mut given_up = BTreeMap::new();
         while !held(w).is_empty() {
             let inodes: Vec<InodeId> = held(w).into_iter().collect();
-            let refused = w.apply(Command::RemoveNode { node, cut_off });
+            let refused =
+                w.apply(Command::RemoveNode { node, applied_count_at_lease_end: cut_off });
             assert!(matches!(refused, CommandReply::Refused(_)), "{inodes:?} would be lost");
             for id in &inodes {
                 let FileLayout { backing: base, inline_data, .. } =
                     w.read().control_grant(*id).expect("there").layout;
-                let told = w.read().given_up(*id).expect("readable").expect("there");
+                let told = w.read().preview_abandon(*id).expect("readable").expect("there");
                 let inline_bytes = Some(inline_data.0.len() as u64).filter(|bytes| *bytes > 0);
                 assert_eq!(told.stored, base.as_ref().map(|b| b.length).or(inline_bytes));
                 given_up.insert(*id, (base, inline_data.0));
             }
             had.extend(inodes.iter().map(|id| (*id, w.xattrs(*id))));
-            w.done(Command::AbandonInodes { node, cut_off, inodes });
+            w.done(Command::AbandonInodes { node, applied_count_at_lease_end: cut_off, inodes });
             // Settles the uploads in flight.
             w.crash_leader();
             w.look_up_keys();
@@ -591,12 +596,19 @@ impl Run {
                         let found = (new, o.etag.clone(), attrs_of(&o));
                         w.done(Command::SetIngestAttrs(vec![found]));
                     } else {
-                        assert!(w.read().is_given_up(&b.key, o.nonce.expect("ours")).is_ok());
+                        assert!(
+                            w.read().is_dangling_request(&b.key, o.nonce.expect("ours")).is_ok()
+                        );
                         let lineage = w.read().attr(new).expect("there").0.lineage;
                         let (attrs, size) = (attrs_of(&o), o.body.len() as u64);
                         let object = Some(ForeignObject { etag: o.etag.clone(), size, attrs });
                         let (inode, old_etag) = (new, Some(b.etag));
-                        w.done(Command::Adopt(vec![Adopt { inode, lineage, old_etag, object }]));
+                        w.done(Command::Adopt(vec![OutsideChange {
+                            inode,
+                            lineage,
+                            old_etag,
+                            object,
+                        }]));
                     }
                     assert_eq!(w.attr(new).size, o.body.len() as u64);
                     w.expected.insert(new, o.body);
@@ -614,7 +626,7 @@ impl Run {
                 }
             }
         }
-        w.done(Command::RemoveNode { node, cut_off });
+        w.done(Command::RemoveNode { node, applied_count_at_lease_end: cut_off });
         let map = w.read().map().expect("readable");
         assert!(map.nodes.is_empty() && map.pgs.iter().all(|g| g.members.is_empty()));
         let again = w.apply(register(store));
@@ -653,7 +665,12 @@ impl Run {
         if self.w.attr(inode).nlink == 1 && self.rng.random_bool(0.2) {
             self.w.bucket.objects.remove(&key);
             let (lineage, old_etag) = (r.lineage, Some(r.etag));
-            self.w.done(Command::Adopt(vec![Adopt { inode, lineage, old_etag, object: None }]));
+            self.w.done(Command::Adopt(vec![OutsideChange {
+                inode,
+                lineage,
+                old_etag,
+                object: None,
+            }]));
             self.w.expected.remove(&inode);
             return;
         }
@@ -667,7 +684,7 @@ impl Run {
             // The change is found at once, or else by the next flush, if there is one.
             let attrs = attrs_of(&self.w.bucket.objects[&key]);
             let object = Some(ForeignObject { etag, size: 12, attrs });
-            self.w.done(Command::Adopt(vec![Adopt {
+            self.w.done(Command::Adopt(vec![OutsideChange {
                 inode,
                 lineage: r.lineage,
                 old_etag: Some(r.etag),

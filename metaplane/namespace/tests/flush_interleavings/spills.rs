@@ -3,7 +3,7 @@
 use super::run::Run;
 use crate::common::*;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::job::SPILLED;
+use ebb_metaplane_protocol::job::SPILL_KEY_PREFIX;
 use ebb_metaplane_protocol::{Command, FileKind, FsError, Op};
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -21,7 +21,11 @@ fn lose(r: &mut Run, file: InodeId, path: &str) -> bool {
     let (node, w) = (r.node.expect("registered"), &mut r.w);
     let was_spilled =
         w.read().control_grant(file).is_ok_and(|grant| grant.layout.backing.is_some());
-    w.done(Command::AbandonInodes { node, cut_off: u64::MAX, inodes: vec![file] });
+    w.done(Command::AbandonInodes {
+        node,
+        applied_count_at_lease_end: u64::MAX,
+        inodes: vec![file],
+    });
     if w.read().attr(file).is_ok() {
         return false;
     }
@@ -60,7 +64,8 @@ fn a_spilled_file_is_complete_or_lost_and_its_object_goes_with_its_job() {
                 r.open.push(f);
             }
         }
-        objects += r.w.bucket.objects.keys().filter(|key| key.starts_with(SPILLED)).count();
+        objects +=
+            r.w.bucket.objects.keys().filter(|key| key.starts_with(SPILL_KEY_PREFIX)).count();
         for job in r.w.read().jobs().expect("readable") {
             // Those that have ended already are refused.
             let _ = r.w.op(r.sessions[0], Op::EndJob { job: job.number });

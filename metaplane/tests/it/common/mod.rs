@@ -8,7 +8,7 @@ use ebb_dataplane_protocol::{ClusterId, InodeId, Sequence, SessionId};
 use ebb_local_s3::{EmbeddedServer, ServerConfig};
 use ebb_metaplane::{MetaConfig, MetaError};
 use ebb_metaplane_protocol::admin::FlushReport;
-use ebb_metaplane_protocol::batch::{Applied, Batch, Wanted};
+use ebb_metaplane_protocol::batch::{Batch, BatchOutcome, WantedDelegations};
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::query::DirEntry;
 use ebb_metaplane_protocol::*;
@@ -214,7 +214,7 @@ impl Client {
             sequence,
             answered_below: Sequence(0),
             op,
-            dropped: Vec::new(),
+            dropped_from_cache: Vec::new(),
             recall_exempt: Vec::new(),
         }
     }
@@ -230,7 +230,7 @@ impl Client {
     }
 
     pub async fn lookup(&self, parent: InodeId, name: &str) -> FsResult<Attr> {
-        let query = Query::Lookup { parent, name: name.as_bytes().to_vec(), ahead: 0 };
+        let query = Query::Lookup { parent, name: name.as_bytes().to_vec(), prefetch: 0 };
         match self.query(query).await? {
             QueryReply::Attr(attr) => Ok(attr),
             other => panic!("not attributes: {other:?}"),
@@ -293,9 +293,9 @@ impl Client {
     }
 
     /// Sends a batch without changes, which asks for directories.
-    pub async fn batch(&self, number: u64, dirs: Vec<InodeId>) -> Applied {
-        let wanted = Wanted { dirs, is_deep: false, names_max: 99 };
-        match self.op(Op::Batch(Batch { number, wanted, ..Batch::default() })).await {
+    pub async fn batch(&self, number: u64, dirs: Vec<InodeId>) -> BatchOutcome {
+        let wanted_delegations = WantedDelegations { dirs, includes_subdirs: false, names_max: 99 };
+        match self.op(Op::Batch(Batch { number, wanted_delegations, ..Batch::default() })).await {
             Ok(OpReply::Batched(done)) => done.applied,
             other => panic!("not a batch: {other:?}"),
         }

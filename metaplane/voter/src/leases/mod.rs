@@ -19,7 +19,7 @@ pub use table::{Leases, RecallExemption};
 
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
-use ebb_metaplane_protocol::lease::{HOLD, Lease, Watch, WatchReply, shard_of};
+use ebb_metaplane_protocol::lease::{Lease, WATCH_REPLY_DELAY_MAX, Watch, WatchReply, shard_of};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -311,12 +311,12 @@ impl SharedLeases {
     /// voter's leadership after the call arrived.
     pub fn watch(&self, session: SessionId, watch: &Watch) -> WatchReply {
         self.with(|s| {
-            s.open_leases.returned(session, &watch.returned);
+            s.open_leases.returned(session, &watch.returned_open_leases);
             let answer = s.leases.watch(session, watch, Instant::now());
             // The client's report that its older open leases have ended counts only if it names the
             // present lease epoch. Another epoch belongs to another leader, or to a lease that has
             // ended.
-            if watch.settled != 0 && watch.settled == answer.epoch {
+            if watch.open_leases_epoch != 0 && watch.open_leases_epoch == answer.epoch {
                 s.open_leases.settled(session, answer.epoch);
             }
             answer
@@ -353,12 +353,12 @@ impl SharedLeases {
     pub async fn finish_watch(&self, session: SessionId, answer: WatchReply) -> WatchReply {
         let mut answer = self.wait_for_recalls(session, answer).await;
         let names = self.state().names.remove(&session);
-        answer.names = names.into_iter().flatten().collect();
+        answer.recalled_delegations = names.into_iter().flatten().collect();
         answer
     }
 
     async fn wait_for_recalls(&self, session: SessionId, mut answer: WatchReply) -> WatchReply {
-        if answer.epoch == 0 || !answer.recalled.is_empty() || answer.lease_ms == 0 {
+        if answer.epoch == 0 || !answer.recalled_inodes.is_empty() || answer.lease_ms == 0 {
             return answer;
         }
         let call: Arc<Notify> = Arc::default();
@@ -367,18 +367,20 @@ impl SharedLeases {
             before.notify_one();
         }
         let (recalled, through) = self.with(|s| s.leases.recalls(session, answer.epoch));
-        (answer.recalled, answer.through) = (recalled, through.max(answer.through));
-        if answer.recalled.is_empty() && !self.has_other_recalls(session) {
-            let _ = tokio::time::timeout(HOLD, call.notified()).await;
+        (answer.recalled_inodes, answer.last_recall_number) =
+            (recalled, through.max(answer.last_recall_number));
+        if answer.recalled_inodes.is_empty() && !self.has_other_recalls(session) {
+            let _ = tokio::time::timeout(WATCH_REPLY_DELAY_MAX, call.notified()).await;
             self.with(|s| {
                 if s.watch_calls.get(&session).is_some_and(|c| Arc::ptr_eq(c, &call)) {
                     s.watch_calls.remove(&session);
                     let (recalled, through) = s.leases.recalls(session, answer.epoch);
-                    (answer.recalled, answer.through) = (recalled, through.max(answer.through));
+                    (answer.recalled_inodes, answer.last_recall_number) =
+                        (recalled, through.max(answer.last_recall_number));
                 }
             });
         }
-        answer.wanted = self.state().open_leases.wanted(session);
+        answer.recalled_open_leases = self.state().open_leases.wanted(session);
         answer
     }
 

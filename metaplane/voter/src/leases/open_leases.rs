@@ -5,7 +5,7 @@
 
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::lease::{OPEN_LEASES_PER_SESSION_MAX, RECALLS_MAX};
+use ebb_metaplane_protocol::lease::{OPEN_LEASES_PER_SESSION_MAX, RECALLS_PER_REPLY_MAX};
 use std::collections::BTreeMap;
 
 /// Maximum number of open leases of all sessions together.
@@ -177,7 +177,7 @@ impl OpenLeaseTable {
     /// handle.
     pub fn wanted(&mut self, session: SessionId) -> Vec<(InodeId, u64)> {
         let Some(leases) = self.sessions.get_mut(&session) else { return Vec::new() };
-        let first = leases.wanted.iter_mut().take(RECALLS_MAX);
+        let first = leases.wanted.iter_mut().take(RECALLS_PER_REPLY_MAX);
         first
             .map(|(inode, (number, told))| {
                 *told = true;
@@ -189,6 +189,6 @@ impl OpenLeaseTable {
     /// Whether a session has recalls of open leases that it hasn't been sent yet.
     pub fn is_wanted(&self, session: SessionId) -> bool {
         let wanted = self.sessions.get(&session).map(|b| &b.wanted);
-        wanted.is_some_and(|w| w.values().take(RECALLS_MAX).any(|(_, told)| !told))
+        wanted.is_some_and(|w| w.values().take(RECALLS_PER_REPLY_MAX).any(|(_, told)| !told))
     }
 }

@@ -6,7 +6,8 @@ use super::grace::GracePeriods;
 use ebb_dataplane_protocol::hash::{HashMap, HashSet};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::lease::{
-    GRACE_MAX, LEASE, Lease, RECALLS_MAX, SHARD_SHIFT, TERM_SHIFT, Watch, WatchReply, shard_of,
+    CACHE_LEASE_DURATION, GRACE_MAX, Lease, RECALLS_PER_REPLY_MAX, SHARD_SHIFT, TERM_SHIFT, Watch,
+    WatchReply, shard_of,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -117,7 +118,7 @@ pub struct Leases {
 impl Leases {
     /// Notes that this voter leads the metadata shard `shard` in `term`. Must come before every
     /// other call. In a new term no client has a lease. If an earlier leader may have granted
-    /// leases, the new leader must not serve before [`LEASE`] has passed.
+    /// leases, the new leader must not serve before [`CACHE_LEASE_DURATION`] has passed.
     pub fn lead(&mut self, shard: u8, term: u64) {
         if self.term != term {
             // The counter starts with the shard's number and the Raft term in its high bits. So
@@ -182,12 +183,16 @@ impl Leases {
         let known = self.clients.get(&session).map(|c| (c.epoch, c.call));
         match known {
             // A late call: the client has sent a newer one, and doesn't wait for this reply.
-            Some((epoch, call)) if watch.call < call => {
-                return WatchReply { epoch, through: watch.forgotten, ..WatchReply::default() };
+            Some((epoch, call)) if watch.call_number < call => {
+                return WatchReply {
+                    epoch,
+                    last_recall_number: watch.last_completed_recall,
+                    ..WatchReply::default()
+                };
             }
             // The client keeps its cache epoch if it knows that epoch, or if it repeats the call
             // that began the epoch.
-            Some((epoch, call)) if epoch == watch.epoch || call == watch.call => {}
+            Some((epoch, call)) if epoch == watch.epoch || call == watch.call_number => {}
             _ => {
                 self.forget(session);
                 if self.clients.len() >= CLIENTS_MAX {
@@ -195,7 +200,7 @@ impl Leases {
                 }
                 let client = Client {
                     epoch: self.number(),
-                    call: watch.call,
+                    call: watch.call_number,
                     until: now,
                     held: HashMap::default(),
                     recalls: VecDeque::new(),
@@ -206,8 +211,8 @@ impl Leases {
             }
         }
         let Some(client) = self.clients.get_mut(&session) else { return WatchReply::default() };
-        client.call = watch.call;
-        let forgotten = if client.epoch == watch.epoch { watch.forgotten } else { 0 };
+        client.call = watch.call_number;
+        let forgotten = if client.epoch == watch.epoch { watch.last_completed_recall } else { 0 };
         let mut done = Vec::new();
         while let Some(recall) = client.recalls.pop_front_if(|r| r.number <= forgotten) {
             done.push(recall);
@@ -215,8 +220,12 @@ impl Leases {
         // The lease isn't extended while the client has unconfirmed recalls from an earlier reply,
         // or is slow to fetch the next recalls. Otherwise other clients could wait for this one
         // without limit.
-        let is_slow = client.recalls.front().is_some_and(|r| r.since + LEASE < now);
-        let lease = if forgotten >= client.told && !is_slow { LEASE } else { Duration::ZERO };
+        let is_slow = client.recalls.front().is_some_and(|r| r.since + CACHE_LEASE_DURATION < now);
+        let lease = if forgotten >= client.told && !is_slow {
+            CACHE_LEASE_DURATION
+        } else {
+            Duration::ZERO
+        };
         client.until = client.until.max(now + lease);
         let epoch = client.epoch;
         let grace = Duration::from_millis(watch.grace_ms.into()).min(GRACE_MAX);
@@ -227,8 +236,8 @@ impl Leases {
             self.recall_done(recall.change);
         }
         let lease_ms = u32::try_from(lease.as_millis()).unwrap_or(0);
-        let (recalled, through) = self.recalls(session, epoch);
-        WatchReply { epoch, lease_ms, recalled, through, ..WatchReply::default() }
+        let (recalled_inodes, last_recall_number) = self.recalls(session, epoch);
+        WatchReply { epoch, lease_ms, recalled_inodes, last_recall_number, ..WatchReply::default() }
     }
 
     /// Handles a recall that a client has confirmed, while its kernel uses names until `end`. The
@@ -290,7 +299,7 @@ impl Leases {
         let Some(client) = self.clients.get_mut(&session).filter(|c| c.epoch == epoch) else {
             return (Vec::new(), 0);
         };
-        let first = client.recalls.iter().take(RECALLS_MAX);
+        let first = client.recalls.iter().take(RECALLS_PER_REPLY_MAX);
         let recalled: Vec<InodeId> = first.map(|r| r.inode).collect();
         if let Some(last) = recalled.len().checked_sub(1).and_then(|i| client.recalls.get(i)) {
             client.told = client.told.max(last.number);
@@ -396,7 +405,8 @@ impl Leases {
     }
 
     /// Queues a recall of these inodes for every client that caches them, on behalf of the change
-    /// that will get the next number. Returns the number of recalls, and the end of the grace periods that the change has to wait for.
+    /// that will get the next number. Returns the number of recalls, and the end of the grace
+    /// periods that the change has to wait for.
     fn recall(
         &mut self,
         inodes: impl Iterator<Item = InodeId>,

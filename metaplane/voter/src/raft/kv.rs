@@ -204,7 +204,7 @@ impl Writer<'_> {
                 true => self.error.ok(self.layers.get(key)),
                 false => None,
             };
-        if before.is_none_or(|before| !footprint::is_shown_alike(key, &before, value)) {
+        if before.is_none_or(|before| !footprint::looks_same_to_clients(key, &before, value)) {
             footprint.inodes_written.push(inode);
         }
     }

@@ -206,7 +206,7 @@ impl Client {
             cluster,
             pg_count: 1,
             incarnation,
-            backed: false,
+            lists_root_from_s3: false,
             access: Default::default(),
         };
         self.submit(|_| format.clone()).await;

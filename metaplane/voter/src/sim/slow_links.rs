@@ -63,7 +63,8 @@ async fn group(seed: u64, link: Link) -> (Arc<World>, Arc<Process>) {
     let leader = world.leader().expect("a leader");
     world.check_voters(false);
     let (cluster, incarnation, access) = (ClusterId(7), Incarnation(1), Default::default());
-    let format = Command::Format { cluster, pg_count: 1, incarnation, backed: false, access };
+    let format =
+        Command::Format { cluster, pg_count: 1, incarnation, lists_root_from_s3: false, access };
     leader.voter.submit(format).await.expect("formatted");
     (world, leader)
 }

@@ -13,7 +13,7 @@ use ebb_controller::run::status_within;
 use ebb_dataplane_protocol::auth::{ClusterKey, Role};
 use ebb_dataplane_protocol::{ClusterMap, NodeState};
 use ebb_metaplane_protocol::ClusterStatus;
-use ebb_metaplane_protocol::admin::CutOff;
+use ebb_metaplane_protocol::admin::UnreachableNode;
 use ebb_rpc::{Identity, MetaClient};
 use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
@@ -199,7 +199,11 @@ async fn check_cluster_status(
 
 /// Checks that the port of each core of each active data node accepts a TCP connection. Skips nodes
 /// that the metadata leader reports as cut off.
-async fn check_data_node_ports(map: &ClusterMap, cut_off: &[CutOff], findings: &mut Findings) {
+async fn check_data_node_ports(
+    map: &ClusterMap,
+    cut_off: &[UnreachableNode],
+    findings: &mut Findings,
+) {
     let is_cut_off = |id| cut_off.iter().any(|outage| outage.node == id);
     let nodes = map.nodes.iter();
     let nodes = nodes.filter(|node| node.state == NodeState::Active && !is_cut_off(node.id));

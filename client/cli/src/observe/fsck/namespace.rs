@@ -8,7 +8,8 @@ use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
 use ebb_cli::{find, output};
 use ebb_metaplane_protocol::check::{
-    BATCH_MAX, CheckProgress, Checked, Finding, Repair, Stray, Strays,
+    CheckProgress, CheckedCounts, FINDINGS_PER_CALL_MAX, Finding, Repair, StrayDataReport,
+    StrayDirtyData,
 };
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
@@ -32,7 +33,7 @@ const STRAY_DATA_SCAN_PAUSE: Duration = Duration::from_millis(500);
 /// The result of checking the namespace once, summed over all metadata shards.
 #[derive(Default)]
 struct NamespaceCheckResult {
-    checked: Checked,
+    checked: CheckedCounts,
     findings: Vec<Finding>,
     /// The repairs for each metadata shard, in the order of the shards.
     repairs: Vec<Vec<Repair>>,
@@ -55,7 +56,7 @@ pub(crate) async fn fsck(cli: &Target, repair: bool) -> Result<(), CliError> {
         }
         for (shard, of_shard) in (0..).zip(&outcome.repairs) {
             repairs += of_shard.len();
-            for batch in of_shard.chunks(BATCH_MAX) {
+            for batch in of_shard.chunks(FINDINGS_PER_CALL_MAX) {
                 let request = AdminCall::Repair(batch.to_vec());
                 admin_call_to_shard(&meta, shard, request, LEADER_CALL_TIMEOUT).await?;
             }
@@ -134,7 +135,7 @@ async fn check_all_shards(
             all.findings.extend(p.findings);
             if p.done {
                 all.checked.add(&p.checked);
-                all.unnamed += p.unnamed;
+                all.unnamed += p.omitted_findings;
                 break;
             }
         }
@@ -147,12 +148,15 @@ async fn check_all_shards(
 /// Finds strays: dirty data on the nodes that the namespace doesn't list as dirty. Repeats the
 /// scan, and keeps only the strays that every scan has found, because a node may be about to drop
 /// the others.
-async fn find_stray_dirty_data(cli: &Target, meta: &MetaClient) -> Result<Strays, CliError> {
+async fn find_stray_dirty_data(
+    cli: &Target,
+    meta: &MetaClient,
+) -> Result<StrayDataReport, CliError> {
     let spinner = output::spinner("comparing with the data nodes", cli.json);
-    let mut last: Option<Strays> = None;
+    let mut last: Option<StrayDataReport> = None;
     for _ in 0..STRAY_DATA_SCANS_MAX {
-        let AdminReply::Strays(mut now) =
-            admin_call_to_first_shard(meta, AdminCall::Strays, LEADER_CALL_TIMEOUT).await?
+        let AdminReply::StrayData(mut now) =
+            admin_call_to_first_shard(meta, AdminCall::StrayData, LEADER_CALL_TIMEOUT).await?
         else {
             return Err(CliError::new("unexpected reply to the comparison with the data nodes"));
         };
@@ -209,13 +213,13 @@ fn print_check_result(o: &NamespaceCheckResult) -> Result<(), CliError> {
     Ok(())
 }
 
-fn print_stray_dirty_data(s: &Strays) -> Result<(), CliError> {
+fn print_stray_dirty_data(s: &StrayDataReport) -> Result<(), CliError> {
     output::line(&format!("{} dirty files on the data nodes compared", s.compared))?;
     for why in &s.silent {
         output::line(&format!("  NOT COMPARED: {why}"))?;
     }
     for stray in s.strays.iter().take(LISTED_FINDINGS_MAX) {
-        let Stray { core, pg, inode, known } = stray;
+        let StrayDirtyData { core, pg, inode, known } = stray;
         let what =
             if *known { "which the namespace calls stored in S3" } else { "which was removed" };
         let (node, core) = (core.node, core.core);

@@ -104,8 +104,8 @@ fn describe_placement_groups(status: &ClusterStatus) -> String {
     let placed = status.map.groups().filter(|(_, group)| !group.members.is_empty()).count();
     let mut line =
         format!("{placed} of {} placement groups have a node", status.map.groups().count());
-    if status.misplaced() > 0 {
-        line += &format!(", {} still to be moved", status.misplaced());
+    if status.count_misplaced_groups() > 0 {
+        line += &format!(", {} still to be moved", status.count_misplaced_groups());
     }
     if !status.moves.is_empty() {
         line += &format!(", {} moving", status.moves.len());
@@ -121,7 +121,8 @@ fn describe_placement_groups(status: &ClusterStatus) -> String {
 /// Describes the state of replication in one line. Returns `None` if no data is replicated.
 fn describe_replication(status: &ClusterStatus) -> Option<String> {
     let ClusterStatus { map, replicas, min_in_sync, groups, .. } = status;
-    let has_pools = map.groups().any(|(pg, _)| map.copies(pg).is_some() && !map.is_for_memory(pg));
+    let has_pools =
+        map.groups().any(|(pg, _)| map.copies(pg).is_some() && !map.is_memory_group(pg));
     let pools = if has_pools { ", others by directory" } else { "" };
     (*replicas > 1 || has_pools).then(|| {
         format!(

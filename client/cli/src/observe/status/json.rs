@@ -1,6 +1,6 @@
 //! The output of `ebb status --json`, which the cluster's web page also serves as `/api/status`.
 
-use crate::cluster::meta_client_and_user;
+use crate::cluster::meta;
 use crate::observe::watch::disk_loss;
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::CliError;
@@ -35,7 +35,7 @@ impl StatusJson {
         let voters = meta::voters(meta).await?;
         let metadata_shards =
             meta::fetch_shard_leaders_if_sharded(meta, meta::CALL_TIMEOUT).await?;
-        let (misplaced, disk_loss) = (status.misplaced(), disk_loss(&status, &voters));
+        let (misplaced, disk_loss) = (status.count_misplaced_groups(), disk_loss(&status, &voters));
         Ok(Self { misplaced, status, voters, disk_loss, metadata_shards, metrics: None })
     }
 }

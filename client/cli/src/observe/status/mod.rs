@@ -16,7 +16,7 @@ mod text;
 mod tide;
 
 use crate::cluster::local::{dead_controller_warning, local_layout};
-use crate::cluster::{meta_client_and_user, ports};
+use crate::cluster::{meta, ports};
 use crate::observe::watch::{ClusterWatcher, Overview, embedded_bucket_note};
 use clap::Args;
 use ebb_cli::admin::STATUS_TIMEOUT;

@@ -65,7 +65,9 @@ fn render_with_ansi_styles(line: &StyledLine) -> String {
 
 fn write_to_stdout(text: &str) -> Result<(), CliError> {
     let mut out = stdout().lock();
-    out.write_all(text.as_bytes()).and_then(|()| out.flush()).map_err(|e| CliError::of_printing(&e))
+    out.write_all(text.as_bytes())
+        .and_then(|()| out.flush())
+        .map_err(|e| CliError::from_stdout_error(&e))
 }
 
 /// Prints all lines once, below the earlier output.

@@ -97,7 +97,7 @@ impl ClusterWatcher {
     fn rights_if_above_volumes(&self, path: &str) -> Option<&Rights> {
         let is_above_volumes =
             |rights: &&Rights| path.is_empty() || !rights.names_in(path).is_empty();
-        self.rights().filter(|rights| rights.everywhere.is_none()).filter(is_above_volumes)
+        self.rights().filter(|rights| rights.right_everywhere.is_none()).filter(is_above_volumes)
     }
 
     async fn resolve(&self, path: &str) -> Result<InodeId, CliError> {
@@ -112,8 +112,8 @@ impl ClusterWatcher {
     /// Fetches a file's attributes and its number of cached bytes. Returns `None` if the file was
     /// removed.
     async fn fetch_file_state(&self, name: String, id: InodeId) -> Result<Option<File>, CliError> {
-        match query(&self.meta, Query::Held(id), LEADER_CALL_TIMEOUT).await? {
-            Ok(QueryReply::Held(attr, cached_bytes)) => {
+        match query(&self.meta, Query::BytesOnNodes(id), LEADER_CALL_TIMEOUT).await? {
+            Ok(QueryReply::BytesOnNodes(attr, cached_bytes)) => {
                 Ok(Some(File { name, attr: Some(attr), cached_bytes }))
             }
             Ok(other) => Err(unexpected(&other)),

@@ -24,7 +24,7 @@ pub(crate) use safety::{DataSafety, Level};
 
 use crate::cluster::local::check_capacity_if_local;
 use crate::cluster::scale::admin_call_for_node_count;
-use ebb_cli::admin::{STATUS_TIMEOUT, admin_within, unexpected};
+use ebb_cli::admin::{STATUS_TIMEOUT, admin_call_with_timeout, unexpected};
 use ebb_cli::exit::CliError;
 use ebb_controller::Layout;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion, SessionId};
@@ -99,7 +99,7 @@ impl ClusterWatcher {
     pub(crate) async fn map(&self) -> Result<Option<ClusterMap>, CliError> {
         match query(
             &self.meta,
-            Query::Map { have: MapVersion(0), wake: false },
+            Query::Map { known_version: MapVersion(0), wake: false },
             LEADER_CALL_TIMEOUT,
         )
         .await??
@@ -110,13 +110,13 @@ impl ClusterWatcher {
     }
 
     async fn admin(&self, call: AdminCall) -> Result<AdminReply, CliError> {
-        admin_within(&self.meta, call, LEADER_CALL_TIMEOUT).await
+        admin_call_with_timeout(&self.meta, call, LEADER_CALL_TIMEOUT).await
     }
 
     async fn status(&self) -> Result<ClusterStatus, CliError> {
         // This call has a longer timeout, because the leader first waits for metadata shards that
         // don't answer.
-        match admin_within(&self.meta, AdminCall::Status, STATUS_TIMEOUT).await? {
+        match admin_call_with_timeout(&self.meta, AdminCall::Status, STATUS_TIMEOUT).await? {
             AdminReply::Status(status) => Ok(*status),
             other => Err(unexpected(&other)),
         }
@@ -132,9 +132,10 @@ impl ClusterWatcher {
         let status = self.status().await?;
         nodes.map_or(Ok(()), |nodes| check_capacity_if_local(local, nodes))?;
         let limits = status.sizing.as_ref().map(|(limits, _)| *limits).unwrap_or_default();
-        let automatic = ebb_metaplane_protocol::admin::Sizing { dry_run: false, ..limits };
-        let call = nodes
-            .map_or(AdminCall::Size(automatic), |nodes| admin_call_for_node_count(&status, nodes));
+        let automatic = ebb_metaplane_protocol::admin::SizingLimits { dry_run: false, ..limits };
+        let call = nodes.map_or(AdminCall::EnableAutoSizing(automatic), |nodes| {
+            admin_call_for_node_count(&status, nodes)
+        });
         self.admin(call).await?;
         Ok(match nodes {
             None => "The load decides the number of nodes from now on.".into(),

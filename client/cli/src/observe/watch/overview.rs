@@ -9,7 +9,7 @@ use ebb_cli::admin::unexpected;
 use ebb_cli::exit::CliError;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState};
-use ebb_metaplane_protocol::admin::{Sizing, Totals, VoterRole, VoterStatus};
+use ebb_metaplane_protocol::admin::{RequestTotals, SizingLimits, VoterRole, VoterStatus};
 use ebb_metaplane_protocol::history::{Decision, History, Sample};
 use ebb_metaplane_protocol::job::JobInfo;
 use ebb_metaplane_protocol::user_table::{User, VolumeStatus};
@@ -87,7 +87,7 @@ impl DataNodeOverview {
             id: node.id,
             state: if is_cut_off { "cut off".into() } else { node_state(s, node) },
             host: node.host.clone(),
-            in_memory: s.map.is_in_memory(node.id),
+            in_memory: s.map.is_memory_node(node.id),
             groups: s.map.groups_of(node.id).count(),
             capacity_bytes: node.capacity_bytes,
             dirty_bytes: sum(|core| core.dirty_bytes),
@@ -119,7 +119,7 @@ pub(crate) struct TrafficSummary {
 
 impl TrafficSummary {
     fn of(history: &History) -> Self {
-        let kinds = Totals::default().s3.by_kind().into_iter().enumerate();
+        let kinds = RequestTotals::default().s3.by_kind().into_iter().enumerate();
         let of_kind = |(at, (kind, _)): (usize, (&'static str, u64))| {
             let requests = history.growth(|totals| totals.s3.by_kind()[at].1);
             S3RequestCost {
@@ -160,7 +160,7 @@ pub(crate) struct Cluster {
     pub(crate) desired_nodes: u32,
     /// The limits of automatic sizing, and the reason for `desired_nodes`. `None`: the number is
     /// fixed.
-    pub(crate) sizing: Option<(Sizing, String)>,
+    pub(crate) sizing: Option<(SizingLimits, String)>,
     pub(crate) nodes: Vec<DataNodeOverview>,
     pub(crate) traffic: TrafficSummary,
     /// The metadata leader's full status, for the details that only `ebb status` and `ebb top`
