@@ -271,7 +271,8 @@ impl FileSystem {
     }
 
     /// Creates a named pipe, a socket or a device ([`FileKind::is_special`]). `device` is a
-    /// device's number ([`parse_device_number`](ebb_metaplane_protocol::attr::parse_device_number)), otherwise 0.
+    /// device's number
+    /// ([`parse_device_number`](ebb_metaplane_protocol::attr::parse_device_number)), otherwise 0.
     /// EINVAL for other kinds.
     pub async fn mknod(
         &self,

@@ -51,9 +51,9 @@ pub struct ReadConditions<'a> {
 }
 
 impl ReadConditions<'_> {
-    /// Checks the conditions against an object's etag and modification time, in the order of RFC
-    /// 9110. `stale` is the error for a failed If-None-Match or If-Modified-Since: 304 for a read,
-    /// 412 for a copy.
+    /// Checks the conditions against an object's etag and modification time, in the order of
+    /// RFC 9110. `stale` is the error for a failed If-None-Match or If-Modified-Since: 304 for a
+    /// read, 412 for a copy.
     pub fn check(&self, etag: &str, modified_ns: i64, stale: S3ErrorCode) -> S3Result<()> {
         // Compares whole seconds, because HTTP dates have no fractions.
         let modified = modified_ns.div_euclid(1_000_000_000);

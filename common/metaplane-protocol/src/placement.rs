@@ -1,8 +1,8 @@
 //! Which cores should have which placement groups.
 //!
-//! * Groups with one copy: [`assign_unreplicated_groups`] gives each core its exact share, and moves as few groups as
-//!   that takes. The fullest core decides when the cluster must grow, so an uneven spread costs
-//!   nodes.
+//! * Groups with one copy: [`assign_unreplicated_groups`] gives each core its exact share, and
+//!   moves as few groups as that takes. The fullest core decides when the cluster must grow, so an
+//!   uneven spread costs nodes.
 //! * Groups with several copies: [`members_of`] uses weighted rendezvous hashing. Its result
 //!   doesn't depend on the present members, which change many times during one move.
 //! * Memory nodes get the groups of latency-sensitive jobs, and no others (PROTOCOL R92).

@@ -10,7 +10,7 @@
 //! * It answers a read with blocks whose checksum it verified (I10), with known zeros (I4), or with
 //!   bytes that were fetched under If-Match from the object in the signed layout (PROTOCOL §9).
 //! * Every table is bounded (I9): requests, grants, layouts, fills, uploads. Buffers come from the
-//! caller, and a request that waits too long for one is answered `Busy`.
+//!   caller, and a request that waits too long for one is answered `Busy`.
 //!
 //! # The path of a write
 //!

@@ -3,9 +3,9 @@
 //!
 //! A deduplication window answers a repeated write with the generation under which it was applied,
 //! instead of applying it again. Entries are removed when the session has the answers, and move
-//! with their placement group. A window doesn't limit itself: writes are refused at `DEDUP_ENTRIES_PER_SESSION_MAX`
-//! (`write.rs`). Entries that move here are always taken, because the sum over all cores stays the
-//! same.
+//! with their placement group. A window doesn't limit itself: writes are refused at
+//! `DEDUP_ENTRIES_PER_SESSION_MAX` (`write.rs`). Entries that move here are always taken, because
+//! the sum over all cores stays the same.
 
 use crate::error::ControlError;
 use crate::index::{ChunkKey, Index};

@@ -3,7 +3,7 @@
 //! An open with a user's token:
 //!
 //! 1. [`RpcHandler`] decodes the frame. A server that doesn't lead replies with the leader's
-//! address.
+//!    address.
 //! 2. `access.rs` checks the token, and its rights to each inode of the request.
 //! 3. A change goes to `mutate.rs`, which submits one command and signs the grant. A read goes to
 //!    `query.rs`, and an open for reading to `fetch.rs`.

@@ -78,8 +78,8 @@ impl<B> IncomingStream<B> {
             || self.queue.front().is_some_and(|i| i.writes_in_flight == 0)
     }
 
-    /// Removes the oldest queued mutation if the device has had no space for it for `timeout_ms`, and
-    /// returns where to send its refusal.
+    /// Removes the oldest queued mutation if the device has had no space for it for `timeout_ms`,
+    /// and returns where to send its refusal.
     pub(super) fn take_out_of_space(&mut self, now_ms: u64, timeout_ms: u64) -> Option<ReplyTo> {
         let since_ms = self.no_space_since_ms?;
         let first = |i: &QueuedMutation<B>| matches!(i.state, MutationState::New);

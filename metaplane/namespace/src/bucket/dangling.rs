@@ -18,8 +18,8 @@
 //!
 //! All other requests proceed. After the expiry, the key gets a final check
 //! ([`Mutation::FinalCheck`]). An object that a dangling request has created is overwritten or
-//! deleted like any other object of this cluster. A key with [`DANGLING_REQUESTS_PER_KEY_MAX`] dangling
-//! requests starts no further request.
+//! deleted like any other object of this cluster. A key with [`DANGLING_REQUESTS_PER_KEY_MAX`]
+//! dangling requests starts no further request.
 
 use crate::Reader;
 use crate::bucket::key_state::{ExpectedObject, KeyState, Mutation};

@@ -227,9 +227,9 @@ impl Reader<'_> {
         self.check_space(dir.volume, 0, n.size.saturating_sub(counted), counted)
     }
 
-    /// Whether `bytes` more would put a volume over its quota by more than [`QUOTA_OVERRUN_BYTES_MAX`].
-    /// Well-behaved clients never get that far: they return their delegations when the volume is
-    /// nearly full, and report their writes each second.
+    /// Whether `bytes` more would put a volume over its quota by more than
+    /// [`QUOTA_OVERRUN_BYTES_MAX`]. Well-behaved clients never get that far: they return their
+    /// delegations when the volume is nearly full, and report their writes each second.
     pub fn is_far_over_quota(&self, volume: VolumeId, bytes: u64) -> bool {
         self.accounts(volume).flatten().any(|Account { limits, used, .. }| {
             used.bytes.saturating_add(bytes) > limits.bytes.saturating_add(QUOTA_OVERRUN_BYTES_MAX)
