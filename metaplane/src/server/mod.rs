@@ -4,7 +4,7 @@
 //!
 //! 1. [`RpcHandler`] decodes the frame. A server that doesn't lead replies with the leader's
 //!    address.
-//! 2. `access.rs` checks the token, and its rights to each inode of the request.
+//! 2. `token_check.rs` checks the token, and its rights to each inode of the request.
 //! 3. A change goes to `mutate.rs`, which submits one command and signs the grant. A read goes to
 //!    `query.rs`, and an open for reading to `fetch.rs`.
 //! 4. The request may wait: in `delegations.rs` for a recall, in `mutate.rs` for a lock, in
@@ -20,7 +20,6 @@
 //! per user (here). No request waits for a permit that all share, except on its way into the log
 //! (R150).
 
-mod access;
 mod admin;
 mod audit;
 mod check;
@@ -32,10 +31,11 @@ mod mutate;
 mod nodes;
 mod query;
 pub(crate) mod status;
+mod token_check;
 mod user_table;
 mod write_through;
 
-use self::access::Caller;
+use self::token_check::Caller;
 use crate::base::{count, fs_error, unexpected};
 use crate::bucket::fair_queue::Client;
 use crate::service::users::UserPermits;
@@ -192,7 +192,7 @@ impl RpcHandler {
                 match caller {
                     None => service.respond(peer, None, request).await,
                     Some(Ok(_)) if let Some(e) = oversized_request_error(&request, frame) => {
-                        access::error_response(&request, e)
+                        token_check::error_response(&request, e)
                     }
                     // A shortcut for checked queries, which avoids the large future of the next
                     // arm.
@@ -200,13 +200,13 @@ impl RpcHandler {
                         Request::Query { session, query } => {
                             Response::Query(service.query_as_caller(&caller, session, query).await)
                         }
-                        other => access::error_response(&other, FsError::Stale),
+                        other => token_check::error_response(&other, FsError::Stale),
                     },
                     Some(Ok(caller)) => {
                         Box::pin(service.respond_to_token(peer, &caller, request, &mut refusal))
                             .await
                     }
-                    Some(Err(e)) => access::error_response(&request, e),
+                    Some(Err(e)) => token_check::error_response(&request, e),
                 }
             })
             .await;

@@ -1,5 +1,5 @@
-//! The leader's cache of the user table and of the tokens' rights. `server/access.rs` fills it, and
-//! checks requests against it.
+//! The leader's cache of the user table and of the tokens' rights. `server/token_check.rs` fills
+//! it, and checks requests against it.
 
 use ebb_metaplane_protocol::rights::Rights;
 use ebb_metaplane_protocol::user_table::UserTable;

@@ -9,7 +9,7 @@
 //! `job` begins and ends jobs. Each has a directory below `.ebb`, which is deleted when the job
 //! ends.
 //!
-//! Tokens are checked before a request gets here, in `metaplane/src/server/access.rs`.
+//! Tokens are checked before a request gets here, in `metaplane/src/server/token_check.rs`.
 
 pub(crate) mod bill;
 pub(crate) mod job;
