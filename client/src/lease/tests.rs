@@ -756,7 +756,15 @@ fn every_part_of_the_rules_is_needed() {
         Break::DoubtNotReset,
         Break::ToldTooSoon,
     ] {
-        let found = (0..5_000).find_map(|seed| run(seed, without).1);
+        // Few seeds notice some of the parts. The search begins at a seed that did so last time.
+        let first_seed = match without {
+            Break::ReadsDoNotWait => 743,
+            Break::ReadsNotNoted => 959,
+            Break::LateCommand => 132,
+            Break::LateCall => 4_402,
+            _ => 0,
+        };
+        let found = (first_seed..5_000).chain(0..first_seed).find_map(|seed| run(seed, without).1);
         println!("{without:?}: {found:?}");
         assert!(found.is_some(), "{without:?}: no seed fails without this part");
     }

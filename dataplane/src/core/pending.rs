@@ -10,7 +10,7 @@ use std::ops::Range;
 /// How long a request waits for a buffer or for another request before it is answered `Busy`.
 pub(crate) const WAIT_TIMEOUT_MS: u64 = 1000;
 
-/// The id of an assembly (`assembly.rs`).
+/// The id of an assembly: a task that collects a range of blocks in one buffer (`assembly.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct AssemblyId(pub(crate) u64);
 
@@ -18,7 +18,7 @@ pub(crate) struct AssemblyId(pub(crate) u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct ControlId(pub(crate) u64);
 
-/// The id of a fill (`fill.rs`).
+/// The id of a cache fill: a task that fetches blocks and stores them as clean data (`fill.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct FillTaskId(pub(crate) u64);
 
@@ -40,25 +40,25 @@ pub(crate) struct ReplyTo {
 /// The operation that a completion's token belongs to.
 #[derive(Debug)]
 pub(crate) enum Pending {
-    /// A device read into an assembly's target buffer.
+    /// A device read of blocks straight into the buffer that has the result of a read.
     TargetBufferRead(AssemblyId, DevicePiece),
-    /// A device read into a temporary buffer of an assembly.
+    /// A device read of blocks into a temporary buffer, from which they are copied into the result.
     TemporaryBufferRead(AssemblyId, DevicePiece),
-    /// A read of the old block at a write's edge.
+    /// A read of an old block that a write covers only in part.
     EdgeRead(WriteKey, usize),
     /// One device write of a write.
     WriteData(WriteKey),
-    /// One device write of a fill.
+    /// One device write of blocks that were fetched into the cache.
     FillData(FillTaskId),
-    /// A fill's GET from S3.
+    /// A GET from S3, for blocks that the cache lacks.
     Fetch(FillTaskId),
-    /// A fill's request to the former primary of its group.
+    /// A request to a placement group's former primary, for blocks that the cache lacks.
     PeerRead(FillTaskId, PgId),
     /// An upload to S3.
     Upload(UploadId),
     /// A step of the journal or of a checkpoint.
     Journal(JournalStep),
-    /// A message in the stream to a member.
+    /// A replication message from the primary to another member of a placement group.
     ReplicationCall(PgId, CoreRef, u64, RequestKind),
     /// The device write of a mutation that another core sent.
     ShippedData(ReplyTo),
@@ -76,9 +76,10 @@ pub(crate) enum Waiter {
     Fill(FillTaskId),
     /// An eviction: writes that wait for space try again.
     Space,
-    /// A read that found damaged clean data, which is now dropped.
+    /// A read that found damaged clean data. It begins again when that data is evicted.
     Repair(AssemblyId),
-    /// A write that found a damaged clean block at its edge, which is now dropped.
+    /// A write that covers a damaged clean block in part. It goes on when the file's clean data is
+    /// evicted.
     RepairWrite(WriteKey),
     /// The reply to a mutation that the primary sent.
     Shipped(ReplyTo),

@@ -372,7 +372,7 @@ impl Reader<'_> {
 
     /// Returns for how many milliseconds clients may still see an old object after another program
     /// has changed it. `None` if no directory above the inode sets this
-    /// ([`OUTSIDE`](ebb_metaplane_protocol::xattr::OUTSIDE)).
+    /// ([`ebb_metaplane_protocol::xattr::OUTSIDE_CHANGES_XATTR`]).
     pub fn outside_ms(&self, inode: InodeId) -> FsResult<Option<u64>> {
         self.nearest_setting(inode, outside_ms_of)
     }

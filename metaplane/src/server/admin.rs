@@ -294,9 +294,9 @@ impl Service {
         Ok(())
     }
 
-    /// Flushes everything in a subtree that is dirty now. Also waits until the old S3 objects of
-    /// all earlier renames and removals, in any directory, are deleted: then the bucket matches the
-    /// tree.
+    /// Flushes everything in a subtree that is dirty now. Also waits until this metadata shard has
+    /// deleted the old S3 objects of all earlier renames and removals. The report counts the work
+    /// that it gave up on.
     pub(crate) async fn sync_subtree(self: &Arc<Self>, root: InodeId) -> FsResult<FlushReport> {
         let mut report = FlushReport::default();
         let term = self.voter.leading_term();

@@ -10,7 +10,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Semaphore;
 
-/// Most requests of one user that the leader works on. That is a quarter of `COMMANDS_MAX`.
+/// Maximum number of one user's requests that the leader works on: a quarter of
+/// `CLIENT_COMMANDS_IN_FLIGHT_MAX`.
 const REQUEST_PERMITS_PER_USER: usize = 1_024;
 /// Most requests of one user that wait for a lock. Each holds its permit for up to a second.
 const LOCK_WAITS_PER_USER_MAX: usize = 256;
