@@ -762,6 +762,7 @@ fn every_part_of_the_rules_is_needed() {
             Break::ReadsNotNoted => 959,
             Break::LateCommand => 132,
             Break::LateCall => 4_402,
+            Break::NumbersWithoutShard => 3_553,
             _ => 0,
         };
         let found = (first_seed..5_000).chain(0..first_seed).find_map(|seed| run(seed, without).1);
