@@ -258,6 +258,18 @@ def write_anew(path):
     path.write_bytes(b"new!" * (path.stat().st_size // 4))
 
 
+def start_of_mapping(mapped):
+    """The first four bytes, or None while the reader's mount still sees the file truncated. The
+    kernel copies them, so that the test gets EFAULT then, and not SIGBUS."""
+    with open(os.memfd_create("start"), "r+b", buffering=0) as copy:
+        try:
+            os.pwrite(copy.fileno(), memoryview(mapped)[:4], 0)
+        except OSError as e:
+            check(e.errno == errno.EFAULT, e)
+            return None
+        return copy.read()
+
+
 @also_timed
 @also_delegated
 def test_open_files_and_mappings_show_the_changes_of_another_mount():
@@ -285,7 +297,7 @@ def test_open_files_and_mappings_show_the_changes_of_another_mount():
             fd = os.open(reader / name, os.O_RDONLY)
             if way == "map":
                 mapped = mmap.mmap(fd, 0, prot=mmap.PROT_READ)
-                first_bytes[name] = lambda mapped=mapped: mapped[:4]
+                first_bytes[name] = lambda mapped=mapped: start_of_mapping(mapped)
             else:
                 first_bytes[name] = lambda fd=fd: os.pread(fd, 4, 0)
             check(first_bytes[name]() == b"old!", f"{name}: the first bytes")

@@ -217,6 +217,9 @@ def run(name, limit):
         running.add(process)
         try:
             ended = {0: "ok", SKIPPED: "skipped"}.get(process.wait(limit), "failed")
+            if process.returncode < 0:
+                cause = signal.strsignal(-process.returncode)
+                print(f"FAIL {name}: a signal ended it: {cause}", file=said, flush=True)
         except subprocess.TimeoutExpired:
             print(
                 f"FAIL {name}: it did not end within {limit} s. Where each thread waits:",
